@@ -34,13 +34,13 @@ def hold_state_lock(folder: Path, name: str = SERVER) -> Iterator[None]:
     """
     with lock_file(folder / f"{name}.lock") as locked:
         if not locked:
-            found = read_server_record(folder, name)
-            if found is None:
+            record = read_server_record(folder, name)
+            if record is None:
                 raise SettingsError(
                     f"a {name} is starting or stopping on {folder}; "
                     "try again, or choose another --state-dir"
                 )
-            where = f"at {found.address} (process {found.pid})"
+            where = f"at {record.address} (process {record.pid})"
             raise SettingsError(
                 f"a {name} {where} already uses the state folder {folder}; "
                 "choose another with --state-dir"
@@ -65,19 +65,19 @@ def publish_record(
 
     Only its user can read them. Needs the lock.
     """
-    ours = ServerRecord(address, os.getpid(), process_start_time(os.getpid()), token, certificate)
+    record = ServerRecord(address, os.getpid(), process_start_time(os.getpid()), token, certificate)
     path = folder / f"{name}.json"
     draft = folder / f"{path.name}.{os.getpid()}"
-    write_atomically(path, json.dumps(asdict(ours)).encode(), draft=draft, mode=0o600)
+    write_atomically(path, json.dumps(asdict(record)).encode(), draft=draft, mode=0o600)
     try:
         yield
     finally:
         path.unlink(missing_ok=True)
 
 
-def find_process(found: ServerRecord) -> psutil.Process | None:
+def find_process(record: ServerRecord) -> psutil.Process | None:
     """Return the process that wrote the record, or None if it has ended."""
     try:
-        return psutil.Process(found.pid) if found.lives else None
+        return psutil.Process(record.pid) if record.lives else None
     except psutil.NoSuchProcess:
         return None

@@ -125,7 +125,7 @@ def keep_old_ranks(nodes: list[Path], rank: int, ranks: int) -> tuple[dict[int, 
         if old in real:
             SnapshotWriter(folder, RankPosition(old, ranks, 0, 1, 0), 0).write(1, {}, state_of(old, ranks), pin=False)
             begun = time.thread_time()
-            summaries[old] = resize_shares._summary(slot_path(folder, old, 0), read_header(slot_path(folder, old, 0)))
+            summaries[old] = resize_shares._summarize_old_rank(slot_path(folder, old, 0), read_header(slot_path(folder, old, 0)))
             spent += time.thread_time() - begun
         else:
             slot_path(folder, old, 0).write_bytes(replace(NOTHING, state=OWN_ONLY, rank=old, world_size=ranks, step=1).pack())
@@ -178,7 +178,7 @@ async def measure_resize(folder: Path, ranks: int) -> dict[str, float]:
     for port, shm in zip(ports, nodes, strict=True):
         resize_shares.serve_pieces(port, shm)
     serving = [asyncio.create_task(port.serve()) for port in ports]
-    with patch.object(resize_shares, "_summary", lambda _, header: summaries[header.rank]):
+    with patch.object(resize_shares, "_summarize_old_rank", lambda _, header: summaries[header.rank]):
         found = await asyncio.to_thread(timed_resize, nodes[rank * len(nodes) // ranks], [port.address for port in ports], rank, ranks)
     for task in serving:
         task.cancel()

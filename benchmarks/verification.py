@@ -169,10 +169,10 @@ def measure_cost(layers: int, every: str) -> tuple[dict[str, float], int]:
         optimizer = torch.optim.AdamW(model.parameters())
         run.restore(model=model, optimizer=optimizer, schedule=torch.optim.lr_scheduler.StepLR(optimizer, 10), data=Batches(100, 1))
         snapshots, meter, rises = run._session.snapshots, CostMeter(), LossRiseWatch(0)
-        replica = snapshots._replica
+        replica = snapshots._replica_digester
         replica._place = replace(replica._place, world_size=2)  # a single rank has nothing to compare
         meter.watch("sketches", snapshots.verifier, "step_finished", "snapshot_begins")
-        meter.watch("NaN", snapshots.verifier, "_take_sample", "_check_weights")  # sketches share these samples
+        meter.watch("NaN", snapshots.verifier, "_take_sample", "_check_arrived_samples_for_nan")  # sketches share these samples
         meter.watch("replicas", replica, "step_finished", "mark_snapshot", "check_snapshot")
         for param in model.parameters():
             param.grad = torch.ones_like(param)
@@ -188,8 +188,8 @@ def measure_cost(layers: int, every: str) -> tuple[dict[str, float], int]:
                     steps = run.steps + np.arange(MAX_POINTS / 2)
                     meter.call("loss", rises.add, {"loss": build_series(steps, steps, 1 / steps)})
         shares = {label: seconds / COST_STEPS / STEP_S for label, seconds in meter.seconds.items()}
-        meter.call("digest", replica._publish_live)
-        assert replica._published is not None
+        meter.call("digest", replica._capture_and_publish)
+        assert replica._last_digest is not None
         shares["replicas"] += meter.seconds["digest"] / FIRST_S  # `auto` seldom saves more often
         run._session.end_stage()
     return shares | {"all three checks": shares["NaN"] + shares["replicas"] + shares["loss"]}, snapshots.interval.every

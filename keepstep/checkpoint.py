@@ -48,8 +48,9 @@ def load(
 
 @contextmanager
 def _refuse_malformed() -> Iterator[None]:
-    """Raise StateError for a tree that has correct checksums, but another form than KeepStep
-    writes.
+    """Turn the errors that a malformed state tree causes into StateError.
+
+    A tree can have correct checksums, and still differ from the form that KeepStep writes.
     """
     try:
         yield
@@ -85,33 +86,33 @@ class Checkpoint:
         self.job_id = files.manifest.job_id
         self.step = files.manifest.step
         self.world_size = files.manifest.world_size
-        shared, owns = files.trees()
-        by_rank = [unpack_stages(self.step, shared, own) for own in owns]
-        self.stages = len(by_rank[0][0])
-        self.stage = by_rank[0][1] + 1 if stage is None else stage
+        replicated_tree, rank_local_trees = files.trees()
+        by_rank = [unpack_stages(self.step, replicated_tree, tree) for tree in rank_local_trees]
+        first_rank_stages, saving_stage_index = by_rank[0]
+        self.stages = len(first_rank_stages)
+        self.stage = saving_stage_index + 1 if stage is None else stage
         if not 1 <= self.stage <= self.stages:
             raise StateError(f"stage: this checkpoint has stages 1 to {self.stages}, not {stage}")
         if rank is not None and not 0 <= rank < self.world_size:
             raise StateError(
                 f"rank: this checkpoint has ranks 0 to {self.world_size - 1}, not {rank}"
             )
-        self._saved = [stages[self.stage - 1] for stages, _ in by_rank]
-        self.parts = tuple(
-            dict.fromkeys(
-                name for saved in self._saved for name in (*saved.shared, *saved.own.parts)
-            )
-        )
+        self._stage_by_rank = [stages[self.stage - 1] for stages, _ in by_rank]
+        part_names: list[str] = []
+        for saved in self._stage_by_rank:
+            part_names += [*saved.shared, *saved.own.parts]
+        self.parts = tuple(dict.fromkeys(part_names))
 
     @_refuse_malformed()
     def read(self, part: str = "model") -> Any:
         """Return a whole part, as its ``state_dict`` was."""
-        return unpack_sequences(map_arrays(self._tree(part), self._array))
+        return unpack_sequences(map_arrays(self._join_part(part), self._read_array))
 
     def items(self, part: str = "model") -> Iterator[tuple[str, Any]]:
         """Yield (dotted name, value) for a part. It reads one array at a time."""
         return (
-            (name, map_arrays(value, self._array))
-            for name, value in iter_named_values(self._named(part))
+            (name, map_arrays(value, self._read_array))
+            for name, value in iter_named_values(self._join_part_as_dict(part))
         )
 
     @_refuse_malformed()
@@ -125,23 +126,24 @@ class Checkpoint:
         folder with the LoRA adapter, for ``from_pretrained``.
         """
         target = resolve_export_path(Path(path), part, format)
-        tree = self._named(part)
-        export_tree(
-            extract_lora_adapter(tree, self._saved[0].own.lora.get(part))
-            if format == "peft"
-            else tree,
-            self._files.read,
-            target,
-            format,
-        )
+        tree = self._join_part_as_dict(part)
+        if format == "peft":
+            adapter = extract_lora_adapter(tree, self._stage_by_rank[0].own.lora.get(part))
+            export_tree(adapter, self._files.read, target, format)
+        else:
+            export_tree(tree, self._files.read, target, format)
         return target
 
-    def _named(self, part: str) -> dict[Any, Any]:
-        tree = self._tree(part)
+    def _join_part_as_dict(self, part: str) -> dict[Any, Any]:
+        tree = self._join_part(part)
         return tree if isinstance(tree, dict) else {part: tree}
 
     @_refuse_malformed()
-    def _tree(self, part: str) -> Any:
+    def _join_part(self, part: str) -> Any:
+        """Return the state tree of a part, with the shards of all ranks joined.
+
+        Its leaves still describe the arrays; ``_read_array`` reads one.
+        """
         if part not in self.parts:
             where = f"stage {self.stage} of {self.stages}" if self.stages > 1 else "this checkpoint"
             raise StateError(
@@ -154,7 +156,7 @@ class Checkpoint:
                 stacklevel=1,
             )
         joiner = ShardJoiner(self._rank, cache(self._files.digest))
-        tree = joiner.part(part, self._saved)
+        tree = joiner.part(part, self._stage_by_rank)
         names = joiner.differing
         if names:
             text = (
@@ -175,17 +177,18 @@ class Checkpoint:
         return tree
 
     @_refuse_malformed()
-    def _array(self, array: StoredArray) -> Any:
+    def _read_array(self, array: StoredArray) -> Any:
+        """Read an array, and return it as a tensor, a NumPy array or a NumPy scalar."""
         spec = array.spec
         data = self._files.read(array)
         if spec.kind == "torch" and find_spec("torch") is not None:
             return as_tensor(data, spec.dtype, spec.shape)
         try:
-            found = np.frombuffer(data, numpy_type(spec.dtype)).reshape(spec.shape)
+            values = np.frombuffer(data, numpy_type(spec.dtype)).reshape(spec.shape)
         except (TypeError, ImportError) as error:
             library = "torch" if spec.kind == "torch" else "ml_dtypes"
             raise StateError(
                 f"{spec.path} has the type {spec.dtype}, which NumPy lacks. "
                 f"Install {library}, or export the part"
             ) from error
-        return found[()] if spec.kind == "scalar" else found
+        return values[()] if spec.kind == "scalar" else values

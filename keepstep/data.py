@@ -95,11 +95,11 @@ class Batches:
         if world_size is None:
             self.world_size = place.world_size
             # A job that has shrunk drops the same last batch as with all its ranks.
-            self._fewest = max(place.world_size, environment.full_world_size)
+            self._min_last_batch_size = max(place.world_size, environment.full_world_size)
         else:
             self.world_size = world_size
-            self._fewest = world_size
-        self.length = _length(data)
+            self._min_last_batch_size = world_size
+        self.length = _count_samples(data)
         self.batch_size = batch_size
         self.seed = seed
         self.shuffle = shuffle
@@ -107,13 +107,14 @@ class Batches:
         # The position of the next batch to hand out.
         self._epoch = 0
         self._batch = 0
-        self.feed: BatchTracker | None = None  # from run.restore on
-        self._before_feed = 0  # batches of all epochs that precede the feed's first one
-        self._read_by_thread = False  # before run.restore
-        self._counts_steps = False
+        self.feed: BatchTracker | None = None  # ``run.restore`` sets this tracker
+        self._batches_before_tracking = 0  # counted over all epochs
+        self._read_by_thread_before_restore = False
+        # With tf.data, ``run.step`` moves the position, and handing out a batch does not.
+        self._advances_per_step = False
         self.is_endless = False  # the script reads it through ``forever``
-        self._whole = False  # TensorFlow takes this rank's part of each batch
-        self._order: tuple[int, Any] | None = None
+        self._yields_global_batches = False  # if so, TensorFlow takes this rank's part
+        self._cached_epoch_order: tuple[int, Any] | None = None
         if not 0 <= self.rank < self.world_size:
             raise ValueError(
                 f"rank is {self.rank}, but must be between 0 and {self.world_size - 1} "
@@ -128,60 +129,70 @@ class Batches:
     @property
     def epoch(self) -> int:
         """The epoch of the next batch, counted from 0."""
-        return self._position(BatchTracker.passed)[0]
+        epoch, _ = self._position(BatchTracker.passed)
+        return epoch
 
     def _position(self, count: Callable[[BatchTracker], int]) -> tuple[int, int]:
-        if self.feed is None or self._counts_steps:
+        """Return (epoch, batch in it) after the batches that ``count`` reads from the tracker.
+
+        Without a tracker, or with tf.data, return this object's own position.
+        """
+        if self.feed is None or self._advances_per_step:
             return self._epoch, self._batch
-        return divmod(self._before_feed + count(self.feed), len(self))
+        return divmod(self._batches_before_tracking + count(self.feed), len(self))
 
     @property
     def ends_epoch(self) -> bool:
         """Whether the current batch is the last of its epoch."""
-        if self._counts_steps:
+        if self._advances_per_step:
             return self._batch + 1 == len(self)
         return self._batch == 0  # the position has already moved on
 
     def peek(self) -> Any:
         """Return the next batch without moving on."""
-        return _pick(self._data, self.samples(*self._position(BatchTracker.used)))
+        epoch, number = self._position(BatchTracker.used)
+        return _select_samples(self._data, self.samples(epoch, number))
 
     def __len__(self) -> int:
         """Batches per epoch."""
         full_batches, samples_left = divmod(self.length, self.batch_size)
-        return full_batches + 1 if samples_left >= self._fewest else full_batches
+        return full_batches + 1 if samples_left >= self._min_last_batch_size else full_batches
 
     def __iter__(self) -> Iterator[Any]:
         """Yield this rank's part of each batch that is left in the epoch."""
         epoch, numbers = self.remaining()
         # With sample indices or tf.data, the real loading happens elsewhere.
-        loads_elsewhere = self._counts_steps or isinstance(self._data, int)
-        pick = _pick if loads_elsewhere else STOPWATCH.timed(DATA_WAIT, _pick)
+        loads_elsewhere = self._advances_per_step or isinstance(self._data, int)
+        pick = _select_samples if loads_elsewhere else STOPWATCH.timed(DATA_WAIT, _select_samples)
         batches = (pick(self._data, self.samples(epoch, number)) for number in numbers)
-        yield from batches if self._counts_steps else self.counted(batches)
+        yield from batches if self._advances_per_step else self.counted(batches)
 
     def counted(self, batches: Iterable[Any]) -> Iterator[Any]:
-        """Yield the batches that are left in the epoch, and move on with each."""
-        is_early = self.feed is None
+        """Yield ``batches``, the rest of the epoch, and move the position on with each.
+
+        After ``run.restore``, also report each batch to the tracker, ``feed``. It warns if reading
+        began before the restore, because such batches may come from the old position.
+        """
+        began_before_restore = self.feed is None
         if self.feed is not None:
             self.feed.begin_fetch()
         for batch in batches:
             self._advance()
             if self.feed is not None:
-                if is_early:
+                if began_before_restore:
                     self.feed.warn(EARLY)
                 self.feed.hand_out()
             elif threading.current_thread() is not threading.main_thread():
-                self._read_by_thread = True
+                self._read_by_thread_before_restore = True
             yield batch
         if self.feed is not None:
             self.feed.end()
 
     def follow(self, feed: BatchTracker) -> BatchTracker:
         """Report each batch to ``feed`` from now on. ``run.restore`` calls it."""
-        self._before_feed = self._epoch * len(self) + self._batch
+        self._batches_before_tracking = self._epoch * len(self) + self._batch
         self.feed = feed
-        if self._read_by_thread:
+        if self._read_by_thread_before_restore:
             feed.warn(EARLY)
         return feed
 
@@ -225,9 +236,9 @@ class Batches:
 
         from keepstep.frameworks.tensorflow.adapter import MULTI_WORKER
 
-        self._whole = read_environment().strategy == MULTI_WORKER
-        self._counts_steps = True
-        sample = _pick(self._data, self.samples(epoch=0, number=0))
+        self._yields_global_batches = read_environment().strategy == MULTI_WORKER
+        self._advances_per_step = True
+        sample = _select_samples(self._data, self.samples(epoch=0, number=0))
 
         def signature(array: Any) -> Any:
             return tf.TensorSpec((None, *array.shape[1:]), array.dtype)
@@ -244,7 +255,7 @@ class Batches:
 
     def step_finished(self) -> None:
         """Move on after a finished step. ``run.step`` calls it."""
-        if self._counts_steps:
+        if self._advances_per_step:
             self._advance()
 
     def changed_since_step(self) -> bool:
@@ -279,12 +290,12 @@ class Batches:
         batch = state["sample"] // self.batch_size
         # Fewer ranks may have stopped before a last batch that is too small now.
         if batch >= len(self):
-            epoch = epoch + 1
+            epoch += 1
             batch = 0
         self._epoch = epoch
         self._batch = batch
         used_from_feed = self.feed.used() if self.feed else 0
-        self._before_feed = epoch * len(self) + batch - used_from_feed
+        self._batches_before_tracking = epoch * len(self) + batch - used_from_feed
 
     def remaining(self) -> tuple[int, range]:
         """Return (epoch, indices of the batches left in it)."""
@@ -293,32 +304,36 @@ class Batches:
     def _advance(self) -> None:
         self._batch += 1
         if self._batch == len(self):
-            self._epoch = self._epoch + 1
+            self._epoch += 1
             self._batch = 0
 
     def samples(self, epoch: int, number: int) -> Any:
         """Return the sample indices of this rank's part of a batch."""
         start = number * self.batch_size
-        total = min(self.batch_size, self.length - start)
-        if self._whole:
-            return self._permutation(epoch)[start : start + total]
-        first = start + total * self.rank // self.world_size
-        last = start + total * (self.rank + 1) // self.world_size
-        return self._permutation(epoch)[first:last]
+        global_batch_size = min(self.batch_size, self.length - start)
+        if self._yields_global_batches:
+            return self._permutation(epoch)[start : start + global_batch_size]
+        first = start + global_batch_size * self.rank // self.world_size
+        end = start + global_batch_size * (self.rank + 1) // self.world_size
+        return self._permutation(epoch)[first:end]
 
     def _permutation(self, epoch: int) -> Any:
-        cached = self._order  # tf.data may still read the previous epoch in another thread
-        if cached is not None and cached[0] == epoch:
-            return cached[1]
+        """Return the indices of all samples in the order of this epoch."""
+        # Read the cache once: tf.data may still read the previous epoch in another thread.
+        cached = self._cached_epoch_order
+        if cached is not None:
+            cached_epoch, cached_order = cached
+            if cached_epoch == epoch:
+                return cached_order
         if self.shuffle:
             order = np.random.default_rng([self.seed, epoch]).permutation(self.length)
         else:
             order = np.arange(self.length)
-        self._order = (epoch, order)
+        self._cached_epoch_order = (epoch, order)
         return order
 
 
-def _length(data: Any) -> int:
+def _count_samples(data: Any) -> int:
     if isinstance(data, int):
         return data
     if not isinstance(data, tuple):
@@ -332,11 +347,12 @@ def _length(data: Any) -> int:
     return lengths.pop()
 
 
-def _pick(data: Any, samples: Any) -> Any:
+def _select_samples(data: Any, samples: Any) -> Any:
+    """Return the rows of ``data`` at the indices ``samples``; for a count, the indices."""
     if isinstance(data, int):
         return samples
     if isinstance(data, tuple):
-        return tuple(_pick(array, samples) for array in data)
+        return tuple(_select_samples(array, samples) for array in data)
     if is_torch_tensor(data):
         import torch
 

@@ -44,7 +44,7 @@ from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.parts import is_new_state
 from keepstep.state.tree import StateError
 
-_RESERVED = ("step", "source")
+_RESERVED_PART_NAMES = ("step", "source")
 
 
 class Run:
@@ -101,10 +101,12 @@ class Run:
         """
         stop = self._session.stop
         stage = self._session.stage
+        # Train on past the end of an epoch, and through the steps that a restart repeats.
         is_delayed = stage.epoch_ends.delays_stop() or self._session.snapshots.is_repeating
         # Once seen, a stop is never delayed: the script may leave only between epochs.
         if is_delayed and not stop.seen:
             return False
+        # Never stop inside an accumulation window whose gradients we cannot save.
         return stop.requested and not stage.window.steps and stop.is_due(stage.job_steps)
 
     @property
@@ -140,10 +142,10 @@ class Run:
                 "restore: `elastic` is an option and takes True or False. "
                 "Choose another name for this part"
             )
-        clash = sorted(set(parts) & set(_RESERVED))
-        if clash:
+        reserved_names = sorted(set(parts) & set(_RESERVED_PART_NAMES))
+        if reserved_names:
             raise StateError(
-                f"restore: a part cannot be named {clash[0]!r}, "
+                f"restore: a part cannot be named {reserved_names[0]!r}, "
                 "because the result uses that name. Choose another name"
             )
         _warn_about_versions(session.environment)  # DeepSpeed starts after keepstep.start()
@@ -151,7 +153,7 @@ class Run:
             if isinstance_by_name(part, *PREPARED) and not find_loader_position(part):
                 from keepstep.frameworks.pytorch.loaders.accelerate_loader import PreparedPosition
 
-                PreparedPosition(self, part)
+                PreparedPosition(self, part)  # it attaches itself to Accelerate's loader
         source = session.begin_stage(parts, elastic)
         return SimpleNamespace(step=self.steps, source=str(source), **session.stage.parts)
 
@@ -169,14 +171,14 @@ class Run:
         stage = session.stage
         snapshots = session.snapshots
         reporter = session.reporter
-        fresh = stage.take_parts(values)
+        new_parts = stage.take_parts(values)  # from here on, ``values`` has only metrics
         if stage.step_ended is not None:
             self._step_seconds = time.perf_counter() - stage.step_ended
             snapshots.interval.observe_step(self._step_seconds)
         is_first = not stage.stepped
         if is_first:
             session.first_step()
-        stage.count_step(fresh)
+        stage.count_step(new_parts)
         if is_first:
             session.release_staged()
         snapshots.agree_on_interval()
@@ -184,10 +186,12 @@ class Run:
             session.agreement.agree_on_stop(
                 stage.job_steps, self._step_seconds + snapshots.interval.backlog_s
             )
-        if reporter.status_page:
+        if reporter.status_page:  # there is none outside a job
             snapshots.verifier.step_finished(values, self._step_seconds)
-            publishes = values or is_first  # the first step marks where the history continues
-            reporter.step_finished(stage.job_steps, self._with_stage(values) if publishes else None)
+            # Even without metrics, the first step marks where the history continues.
+            publishes_metrics = values or is_first
+            metrics = self._add_stage_metric(values) if publishes_metrics else None
+            reporter.step_finished(stage.job_steps, metrics)
         snapshots.take_if_due()
         if stage.watch:
             stage.watch.look_if_due(stage.steps, stage.parts, trees=None)
@@ -206,7 +210,7 @@ class Run:
         self._session.snapshots.background.before_change()  # an evaluation may swap the weights
         return self._session.reporter.phase(name)
 
-    def _with_stage(self, metrics: dict[str, Any]) -> dict[str, Any]:
+    def _add_stage_metric(self, metrics: dict[str, Any]) -> dict[str, Any]:
         number = self._session.stages.number
         return metrics if number == 1 else {"stage": number} | metrics
 
@@ -235,12 +239,13 @@ class TrialRun(Run):
 
     @property
     def force_fp32(self) -> bool:
-        switches.add("script")
+        switches.add("script")  # note that the script has asked, so it may switch by itself
         return self._trial.fp32
 
     def step(self, **values: Any) -> None:
-        # The script ignores ``should_stop``, and fast steps could finish the trial within the grace
-        # period.
+        """Finish a step like ``Run.step``, then log, pause or exit as the trial demands."""
+        # A step after the pause means that the script ignores ``should_stop``. Kill it, because
+        # fast steps could finish the trial within the grace period.
         if self._has_paused:
             os.kill(os.getpid(), signal.SIGKILL)
         stage = self._session.stage
@@ -266,6 +271,7 @@ class TrialRun(Run):
             self._wait_for_signal()
 
     def _log_fingerprints(self, step: int, metrics: dict[str, Any]) -> None:
+        """Write fingerprints of the state and the metrics to the log, for the study to compare."""
         # Only trials pay for this import.
         from keepstep.rank.reporting.fingerprints import fingerprint_state, format_fingerprints
 
@@ -286,6 +292,7 @@ class TrialRun(Run):
             name: float(value.item() if hasattr(value, "item") else value)
             for name, value in metrics.items()
         }
+        # Paths differ between trials, so only the file names in these folders count.
         folders = [
             os.environ[name] for name in ("KEEPSTEP_JOB_ID", "TMPDIR") if os.environ.get(name)
         ]
@@ -332,16 +339,22 @@ def _start(
     may_seed: bool,
     adapter: type[FrameworkAdapter] | None = None,
 ) -> Run:
+    """Create this process's run, or end the current stage and return the existing run.
+
+    ``may_seed``: a trial may seed the random generators, because the script has not done so yet.
+    ``adapter`` replaces the one that ``framework`` and ``strategy`` would choose.
+    """
     global _started
     if _started is not None:
         _started._session.end_stage()
         return _started
     environment = read_environment()
-    mismatch = claim_rank(environment)
-    if mismatch:
-        if mismatch is RIVAL:
+    no_snapshots_report = claim_rank(environment)
+    if no_snapshots_report:
+        if no_snapshots_report is RIVAL:
             mark_secondary_training()
-        step_down(mismatch)
+        step_down(no_snapshots_report)
+        # From here on, behave as if there were no job.
         environment = read_environment(
             {name: value for name, value in os.environ.items() if not name.startswith("KEEPSTEP_")}
         )
@@ -367,18 +380,19 @@ def _start(
     else:
         _started = Run(environment, adapter.join(environment))
     _started._session.install_handlers()
-    counting = sys.modules.get(COUNTING)
-    if counting and not mismatch:
-        counting.stop_counting()
+    step_counter = sys.modules.get(COUNTING)
+    if step_counter and not no_snapshots_report:
+        step_counter.stop_counting()  # the script now reports its steps itself
     call_after_fork(_forget_in_child)
     return _started
 
 
 def _warn_about_versions(environment: RankConfig) -> None:
+    """On rank 0, warn once about each loaded library whose version KeepStep is not tested with."""
     if environment.place.rank != 0:
         return
-    for text in sorted(set(find_untested_libraries()) - _untested):
-        _untested.add(text)
+    for text in sorted(set(find_untested_libraries()) - _printed_version_warnings):
+        _printed_version_warnings.add(text)
         print(f"keepstep: {text}", file=sys.stderr, flush=True)
         if environment.shm:
             leave_note(environment.shm, 0, EventReason.UNTESTED_VERSION, text, text)
@@ -401,7 +415,7 @@ def _serve(environment: RankConfig) -> NoReturn:
 
 _started: Run | None = None
 started_by_script: Run | None = None  # None if only a callback has started it
-_untested: set[str] = set()  # warnings that were given
+_printed_version_warnings: set[str] = set()  # warnings that were given
 
 
 def current_or_start(framework: str, adapter: type[FrameworkAdapter] | None = None) -> Run:

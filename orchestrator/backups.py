@@ -43,11 +43,11 @@ def back_up_database(settings: ServerSettings, file: Path) -> int:
 
     Return the number of rows. Raises SettingsError, Unavailable.
     """
-    exists = SettingsError(
+    already_exists = SettingsError(
         f"FILE: {file} already exists; choose a new name, so that the older backup stays"
     )
     if os.path.lexists(file):
-        raise exists
+        raise already_exists
     if not maintenance.database_exists(settings):
         raise SettingsError(
             f"no database found at {settings.database_url}; "
@@ -65,9 +65,9 @@ def back_up_database(settings: ServerSettings, file: Path) -> int:
                 f"database: it is damaged ({error.orig}); restore an earlier backup"
             ) from error
         except Unavailable as error:
-            raise Unavailable(f"{file} was not written: {_cause(error)}") from error
-        if os.path.lexists(file):
-            raise exists
+            raise Unavailable(f"{file} was not written: {_describe_cause(error)}") from error
+        if os.path.lexists(file):  # it may have appeared during the copy
+            raise already_exists
         partial.rename(file)
         sync_folder(file.parent)
     return rows
@@ -81,83 +81,87 @@ def restore_database(
     PostgreSQL must be empty. ``force``: replace a SQLite database. The second result is the folder
     that then holds the old one.
     """
-    path = sqlite_path(settings.database_url)
+    sqlite_file = sqlite_path(settings.database_url)
     with (
-        _no_server(settings),
-        _temporary_file(path or settings.state_dir / "restored.db") as partial,
+        _keep_servers_out(settings),
+        _temporary_file(sqlite_file or settings.state_dir / "restored.db") as staged_file,
     ):
-        if path is not None and path.exists() and not force:
+        if sqlite_file is not None and sqlite_file.exists() and not force:
             raise SettingsError(
-                f"{path} already exists; add --force to replace it with the backup. "
+                f"{sqlite_file} already exists; add --force to replace it with the backup. "
                 "KeepStep keeps the old file"
             )
-        with maintenance.open_database(URL.create("sqlite", database=str(partial))) as staged:
-            fence = _load(file, staged)
+        with maintenance.open_database(URL.create("sqlite", database=str(staged_file))) as staged:
+            fence = _load_backup(file, staged)
             require_files(SqlStore(staged), settings.storage)
             try:
-                found = update_from_storage(SqlStore(staged), settings.storage, fence)
-                if path is None:
+                reconciliation = update_from_storage(SqlStore(staged), settings.storage, fence)
+                if sqlite_file is None:  # PostgreSQL
                     with maintenance.open_database(settings.database_url) as target:
                         copy_database(staged, target)
             except SettingsError:
                 raise
             except Exception as error:  # storage drivers raise anything
-                raise Unavailable(f"nothing was restored: {_cause(error)}") from error
-        return found, None if path is None else _replace(path, partial)
+                raise Unavailable(f"nothing was restored: {_describe_cause(error)}") from error
+        if sqlite_file is None:
+            return reconciliation, None
+        return reconciliation, _replace_database(sqlite_file, staged_file)
 
 
-def _load(file: Path, staged: Engine) -> int:
+def _load_backup(file: Path, staged: Engine) -> int:
     """Copy and upgrade the backup. Return the fence of its lease."""
     if not file.is_file():
         raise SettingsError(f"FILE: {file} is not a file; name one that `keepstep db backup` wrote")
     try:
         with backup_file(file.absolute(), "ro") as source, source.connect() as connection:
-            found = connection.execute(text("PRAGMA integrity_check(1)")).scalar()
-            if found != "ok":
-                raise SettingsError(f"FILE: {file} is damaged ({found}); use another backup")
+            integrity = connection.execute(text("PRAGMA integrity_check(1)")).scalar()
+            if integrity != "ok":
+                raise SettingsError(f"FILE: {file} is damaged ({integrity}); use another backup")
             copy_database(source, staged)
         schema.upgrade_schema(staged)
-        # Coordinators refuse a fence below the newest that they saw. That one is lost, but fences
-        # grow more slowly than milliseconds.
+        # Coordinators refuse a fence below the newest that they saw. We no longer know that one,
+        # but the time in milliseconds is higher, because fences grow more slowly.
         return SqlLeases(staged).reset(at_least=int(time.time() * 1000))
     except (SQLAlchemyError, CommandError, Unavailable, schema.SchemaTooOldError) as error:
         raise SettingsError(
-            f"FILE: cannot load {file} as a backup ({_cause(error)}); "
+            f"FILE: cannot load {file} as a backup ({_describe_cause(error)}); "
             "use one that `keepstep db backup` wrote"
         ) from error
 
 
-def _cause(error: Exception) -> str:
+def _describe_cause(error: Exception) -> str:
     """Return what went wrong, without advice that is meant for a running server."""
-    return (
-        str(getattr(error, "orig", None) or getattr(error.__cause__, "orig", None) or error)
-        .partition("; ")[0]
-        .strip()
-    )
+    # SQLAlchemy keeps the driver's own error in ``orig``.
+    original = getattr(error, "orig", None) or getattr(error.__cause__, "orig", None) or error
+    cause, _, _advice = str(original).partition("; ")
+    return cause.strip()
 
 
-def _replace(path: Path, new: Path) -> str | None:
+def _replace_database(path: Path, new: Path) -> str | None:
     """Put ``new`` in place of the SQLite database ``path``.
 
-    Return the folder that now holds the old one, which may be damaged.
+    Return the folder that now holds the old one, which may be damaged; None if there was none.
     """
-    old = [file for suffix in ("", "-wal", "-shm") if (file := Path(f"{path}{suffix}")).exists()]
-    aside = (
-        tempfile.mkdtemp(prefix=time.strftime("replaced-%Y-%m-%d-"), dir=path.parent)
-        if old
-        else None
-    )
-    for file in old:  # links, so that there is a whole database at each moment
-        os.link(file, f"{aside}/{file.name}")
-    for file in set(old) - {path}:  # SQLite would apply the old log to the new file
+    candidates = (Path(f"{path}{suffix}") for suffix in ("", "-wal", "-shm"))
+    old_files = [file for file in candidates if file.exists()]
+    old_folder = None
+    if old_files:
+        old_folder = tempfile.mkdtemp(prefix=time.strftime("replaced-%Y-%m-%d-"), dir=path.parent)
+    for file in old_files:  # link instead of move, so that there is a whole database at each moment
+        os.link(file, f"{old_folder}/{file.name}")
+    for file in set(old_files) - {path}:  # SQLite would apply the old log to the new file
         file.unlink()
     new.rename(path)
     sync_folder(path.parent)
-    return aside
+    return old_folder
 
 
 @contextmanager
-def _no_server(settings: ServerSettings) -> Iterator[None]:
+def _keep_servers_out(settings: ServerSettings) -> Iterator[None]:
+    """Lock a SQLite database until the context ends.
+
+    Raises SettingsError if a server uses it, or if it exists only in memory.
+    """
     if settings.database_url.startswith("sqlite") and sqlite_path(settings.database_url) is None:
         raise SettingsError(
             "database_url: a database in memory would not keep the backup; name a file"

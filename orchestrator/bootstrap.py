@@ -19,7 +19,7 @@ from orchestrator.adapters.db.repositories.leases import SqlLeases, lock_sqlite_
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.db.wakeups import listen_for_wakeups
 from orchestrator.adapters.ray.cluster.embedded_cluster import EmbeddedCluster
-from orchestrator.adapters.ray.connection import ClusterProvider, connect_cluster
+from orchestrator.adapters.ray.connection import ClusterProvider, RayCluster, connect_cluster
 from orchestrator.adapters.ray.existing_cluster import ExistingCluster
 from orchestrator.adapters.ray.monitor_client import make_monitor_client
 from orchestrator.adapters.storage.access import restrict_storage
@@ -162,15 +162,16 @@ class ControlPlane:
         )
 
     def pass_age_s(self) -> float | None:
-        """Return the seconds since the leading server's last complete pass; None: there was none
-        yet.
+        """Return the seconds since the leading server's last complete pass, or None before one.
 
         Raises Unavailable.
         """
-        work = self.work()
-        if work is None or not work.leads:
+        stats = self.work()
+        if stats is None or not stats.leads:  # the leader writes that time into its lease
             return self._leader_clock.age(self.leases.lease().passed_at, self.clock.now())
-        return None if work.last_pass_at is None else max(0.0, self.clock.now() - work.last_pass_at)
+        return (
+            None if stats.last_pass_at is None else max(0.0, self.clock.now() - stats.last_pass_at)
+        )
 
     def work(self) -> ReconcilerStats | None:
         """Return the statistics of this process's reconciler; None: it has no reconciler."""
@@ -182,9 +183,7 @@ class ControlPlane:
         return self.store.writable()
 
     def database_failures(self) -> int:
-        """Return how many transactions of this process failed because the database did
-        not respond.
-        """
+        """Return how many of this process's transactions found the database unavailable."""
         return FAILURES["unavailable"]
 
 
@@ -215,31 +214,31 @@ def assemble_control_plane(
 ) -> ControlPlane:
     """Create a server's parts without starting them.
 
-    ``wake``: starts the next reconciler pass. ``cluster``: name of the Ray cluster.
-    ``keys``: see FernetVault. ``sole``: see LeaderElector. ``ranks_may_outlive_ray``: see
-    ClusterObserver.
-    ``closed``: see SpecValidator.
+    ``wake`` starts the next reconciler pass. ``cluster`` is the name of the Ray cluster, and
+    ``keys`` returns the keys for secrets. ``sole``: no other server can use the database.
+    ``ranks_may_outlive_ray``: nodes may be on other machines. ``closed``: folders that only an
+    admin's jobs may name.
     """
     secrets = JobSecrets(store, FernetVault(keys))
-    places = build_storage_layout(storage)
-    bundles = BundleStore(places.bundles, lambda: require_marker(store, storage))
-    folder_of = places.folder_of
-    stored = StoredCheckpoints(lambda: require_marker(store, storage))
+    layout = build_storage_layout(storage)
+    bundles = BundleStore(layout.bundles, lambda: require_marker(store, storage))
+    folder_of = layout.folder_of
+    stored_checkpoints = StoredCheckpoints(lambda: require_marker(store, storage))
     costs = costs or CostService(store, clock)
-    inventory = InventoryUpdater(store, stored, folder_of)
-    unix_users = ProjectUsers(store, places, uids, isolate_admins)
-    references = DataReferences(store, places)
-    service = JobService(store, clock, wake, secrets, costs, stored, folder_of)
+    inventory = InventoryUpdater(store, stored_checkpoints, folder_of)
+    unix_users = ProjectUsers(store, layout, uids, isolate_admins)
+    references = DataReferences(store, layout)
+    service = JobService(store, clock, wake, secrets, costs, stored_checkpoints, folder_of)
     validator = SpecValidator(
         store,
         clock,
         costs=costs,
-        stored=stored,
+        stored=stored_checkpoints,
         inventory=inventory,
-        inputs=InputChecks(places, one_machine=not ranks_may_outlive_ray),
+        inputs=InputChecks(layout, one_machine=not ranks_may_outlive_ray),
         references=references,
         bundle_exists=bundles.exists,
-        bundle_url=lambda sha256: bundle_url(sha256, places),
+        bundle_url=lambda sha256: bundle_url(sha256, layout),
         bundle_files=bundles.list_files,
         closed=(storage, *closed),
     )
@@ -261,17 +260,20 @@ def assemble_control_plane(
     leadership = LeaderElector(
         leases, f"{socket.gethostname()}:{os.getpid()}", cluster, wake, sole=sole
     )
-    projects = ProjectService(store, wake, places, unix_users)
+    projects = ProjectService(store, wake, layout, unix_users)
     measurements = MeasurementReader(store, costs, folder_of)
     set_loop = ExperimentLoop(
         store, service, drills, measurements, costs, clock, lambda: leadership.fence, wake
     )
+    warm_up_pass = None
+    if warm_ups and warm_frameworks:
+        warm_up_pass = WarmUpPass(warm_ups, warm_frameworks, layout, secrets, unix_users.with_user)
     reconciler = Reconciler(
         store,
         groups,
         nodes,
         clock,
-        places,
+        layout,
         wake,
         leadership,
         secrets,
@@ -282,17 +284,17 @@ def assemble_control_plane(
         with_user=unix_users.with_user,
         cost_pass=CostPass(store.limits, costs),
         member_ended=set_loop.hurry,
-        warm_up_pass=WarmUpPass(warm_ups, warm_frameworks, places, secrets, unix_users.with_user)
-        if warm_ups and warm_frameworks
-        else None,
+        warm_up_pass=warm_up_pass,
     )
     return ControlPlane(
         service=service,
         validator=validator,
         submission=submission,
         planner=JobPlanner(validator, observer, store, clock),
-        checkpoints=CheckpointService(service, references, store, clock, stored, inventory),
-        deletion=DeletionService(service, references, store, clock, stored, folder_of),
+        checkpoints=CheckpointService(
+            service, references, store, clock, stored_checkpoints, inventory
+        ),
+        deletion=DeletionService(service, references, store, clock, stored_checkpoints, folder_of),
         drills=drills,
         references=references,
         nodes=NodeService(store.nodes, nodes, clock, wake),
@@ -301,7 +303,7 @@ def assemble_control_plane(
         leases=leases,
         store=store,
         bundles=bundles,
-        roots=places,
+        roots=layout,
         clock=clock,
         costs=costs,
         profiles=ProfileService(groups, clock, folder_of),
@@ -334,13 +336,13 @@ def run_control_plane(
     SettingsError, Unavailable.
     """
     if role is not ServerRole.UP:
-        _require_shared(settings, role)
+        _require_shared_backends(settings, role)
     problem = StoredCheckpoints().unusable(settings.storage)
     if problem is not None:
         raise SettingsError(f"storage: {problem}")
     restrict_storage(settings.storage)
     clock = SteadyClock()
-    place = cluster_name(settings)
+    name_of_cluster = cluster_name(settings)
     with ExitStack() as stack:
         sole = stack.enter_context(lock_sqlite_file(settings.database_url))
         if role is ServerRole.UP:
@@ -352,75 +354,98 @@ def run_control_plane(
         engine = open_engine(settings.database_url)
         stack.callback(engine.dispose)
         leases = SqlLeases(engine)
-        _refuse_foreign(leases.lease(), place)
-        store, wake = SqlStore(engine), threading.Event()
+        _refuse_foreign_cluster(leases.lease(), name_of_cluster)
+
+        store = SqlStore(engine)
         if adopts_storage or settings.cluster_host or load_storage(settings.state_dir):
             adopt_storage(settings, store, say)
         else:
             require_home(store, settings.storage)
         stack.enter_context(acting_as_job_users(JobUsers(store.projects).find))
-        home: ClusterProvider = (
-            ExistingCluster(settings.ray_address)
-            if settings.ray_address
-            else EmbeddedCluster(
-                settings.state_dir,
-                nodes,
-                gpus_per_node,
-                settings.local_labels,
-                port_guards,
-                settings.cluster_host,
-            )
+
+        wake = threading.Event()
+        connection = connect_cluster(
+            _choose_cluster_provider(settings, nodes, gpus_per_node, port_guards),
+            namespace=f"ks-{store.installation()}",
+            log=settings.state_dir / f"driver-{role}.log",
+            wake=wake,
+            required=role is not ServerRole.API,
+            warm=settings.warm,
         )
-        log_file = settings.state_dir / f"driver-{role}.log"
-        cluster = stack.enter_context(
-            connect_cluster(
-                home,
-                f"ks-{store.installation()}",
-                log_file,
-                wake,
-                required=role is not ServerRole.API,
-                warm=settings.warm,
-            )
+        cluster = stack.enter_context(connection)
+        control = _assemble_for_ray(
+            settings, store, leases, cluster, name_of_cluster, clock, wake, sole=sole
         )
-        keys = partial(secrets_keys, settings)
-        control = assemble_control_plane(
-            store,
-            cluster,
-            cluster,
-            clock,
-            settings.storage,
-            wake,
-            leases,
-            place,
-            keys,
-            sole=sole,
-            ranks_may_outlive_ray=bool(settings.ray_address or settings.cluster_host),
-            monitors=make_monitor_client(cluster, settings),
-            proofs=NodeProofs(
-                settings.storage, cluster.prove_storage, settings.ray_address is None, wake.set
-            ),
-            costs=CostService(store, clock, settings.prices, settings.currency),
-            rules=settings.rules,
-            uids=settings.uids,
-            user_limits=settings.user_limits,
-            isolate_admins=settings.isolate_admins,
-            warm_ups=cluster,
-            warm_frameworks=settings.warm.frameworks,
-            closed=[str(settings.state_dir), "/proc", "/dev"],
-            webhook_url=settings.webhook_url.get_secret_value() if settings.webhook_url else None,
-        )
-        control = replace(control, cluster_problem=lambda: cluster.problem)
         if role is ServerRole.API:
             yield replace(control, reconciler=None)
             return
+
         stack.enter_context(listen_for_wakeups(engine, wake))
         stack.enter_context(run_control_loops(control, settings.keep_days))
-        stack.enter_context(
-            NotificationDispatcher(
-                store.outbox, control.targets, clock, lambda: control.leadership.fence
-            ).sending()
+        dispatcher = NotificationDispatcher(
+            store.outbox, control.targets, clock, lambda: control.leadership.fence
         )
+        stack.enter_context(dispatcher.sending())
         yield control
+
+
+def _choose_cluster_provider(
+    settings: ServerSettings,
+    nodes: int | None,
+    gpus_per_node: int | None,
+    port_guards: Sequence[int],
+) -> ClusterProvider:
+    """Return the Ray cluster that the settings name, else an embedded one of this size."""
+    if settings.ray_address:
+        return ExistingCluster(settings.ray_address)
+    return EmbeddedCluster(
+        settings.state_dir,
+        nodes,
+        gpus_per_node,
+        settings.local_labels,
+        port_guards,
+        settings.cluster_host,
+    )
+
+
+def _assemble_for_ray(
+    settings: ServerSettings,
+    store: SqlStore,
+    leases: LeaseStore,
+    cluster: RayCluster,
+    name_of_cluster: str,
+    clock: WallClock,
+    wake: threading.Event,
+    *,
+    sole: bool,
+) -> ControlPlane:
+    """Create a server's parts from its settings, with a Ray cluster behind all backends."""
+    is_embedded = settings.ray_address is None
+    control = assemble_control_plane(
+        store=store,
+        groups=cluster,
+        nodes=cluster,
+        clock=clock,
+        storage=settings.storage,
+        wake=wake,
+        leases=leases,
+        cluster=name_of_cluster,
+        keys=partial(secrets_keys, settings),
+        sole=sole,
+        ranks_may_outlive_ray=bool(settings.ray_address or settings.cluster_host),
+        monitors=make_monitor_client(cluster, settings),
+        proofs=NodeProofs(settings.storage, cluster.prove_storage, is_embedded, wake.set),
+        costs=CostService(store, clock, settings.prices, settings.currency),
+        rules=settings.rules,
+        uids=settings.uids,
+        user_limits=settings.user_limits,
+        isolate_admins=settings.isolate_admins,
+        warm_ups=cluster,
+        warm_frameworks=settings.warm.frameworks,
+        closed=[str(settings.state_dir), "/proc", "/dev"],
+        webhook_url=settings.webhook_url.get_secret_value() if settings.webhook_url else None,
+    )
+    return replace(control, cluster_problem=lambda: cluster.problem)
 
 
 @contextmanager
@@ -451,10 +476,8 @@ def run_control_loops(control: ControlPlane, keep_days: float | None) -> Iterato
         yield
 
 
-def _require_shared(settings: ServerSettings, role: ServerRole) -> None:
-    """Raises SettingsError unless a database and a Ray cluster are configured that several
-    processes can share.
-    """
+def _require_shared_backends(settings: ServerSettings, role: ServerRole) -> None:
+    """Raise SettingsError unless several processes can share the database and the Ray cluster."""
     if settings.database_url.startswith("sqlite"):
         raise SettingsError(
             f"database_url: `keepstep {role}` needs PostgreSQL, "
@@ -468,8 +491,8 @@ def _require_shared(settings: ServerSettings, role: ServerRole) -> None:
         )
 
 
-def _refuse_foreign(lease: LeaderLease, cluster: str) -> None:
-    """Raises SettingsError if this database's jobs run in another cluster.
+def _refuse_foreign_cluster(lease: LeaderLease, cluster: str) -> None:
+    """Raise SettingsError if this database's jobs run in another cluster.
 
     This server would consider them lost and restart them.
     """

@@ -78,9 +78,8 @@ def redact_database_url(settings: ServerSettings) -> str:
     from sqlalchemy import make_url
 
     url = make_url(settings.database_url)
-    return url.difference_update_query(filter(SECRET_IN_QUERY.search, url.query)).render_as_string(
-        hide_password=True
-    )
+    secret_parameters = filter(SECRET_IN_QUERY.search, url.query)
+    return url.difference_update_query(secret_parameters).render_as_string(hide_password=True)
 
 
 def missing_revisions(settings: ServerSettings) -> tuple[list[str], float] | None:
@@ -97,6 +96,15 @@ def missing_revisions(settings: ServerSettings) -> tuple[list[str], float] | Non
         return list_pending_revisions(engine), time.perf_counter() - began
 
 
+def _is_database_current(settings: ServerSettings) -> bool:
+    """Return whether the database exists and lacks no revision of the schema."""
+    result = missing_revisions(settings)
+    if result is None:
+        return False
+    revisions, _ = result
+    return not revisions
+
+
 def read_accounts(settings: ServerSettings) -> tuple[list[Project], list[UserRecord]]:
     """Return the projects and the users; none if the database is not up to date.
 
@@ -105,8 +113,7 @@ def read_accounts(settings: ServerSettings) -> tuple[list[Project], list[UserRec
     from orchestrator.adapters.db.repositories.accounts import SqlAccounts
     from orchestrator.adapters.db.repositories.projects import SqlProjects
 
-    found = missing_revisions(settings)
-    if found is None or found[0]:
+    if not _is_database_current(settings):
         return [], []
     with open_database(settings.database_url) as engine:
         return list(SqlProjects(engine).all().values()), SqlAccounts(engine).users()
@@ -120,8 +127,7 @@ def list_workers(settings: ServerSettings) -> list[NodeRecord]:
     from orchestrator.adapters.db.repositories.nodes import SqlNodes
     from orchestrator.core.nodes.observation import is_forgotten
 
-    found = missing_revisions(settings)
-    if found is None or found[0]:
+    if not _is_database_current(settings):
         return []
     with open_database(settings.database_url) as engine:
         return [
@@ -169,14 +175,9 @@ def measure_clock_offset(settings: ServerSettings) -> float | None:
     if settings.database_url.startswith("sqlite"):
         return None
     with open_database(settings.database_url) as engine, read_transaction(engine) as connection:
-        return (
-            float(
-                connection.execute(
-                    text("SELECT EXTRACT(EPOCH FROM clock_timestamp())")
-                ).scalar_one()
-            )
-            - time.time()
-        )
+        query = text("SELECT EXTRACT(EPOCH FROM clock_timestamp())")
+        database_time = float(connection.execute(query).scalar_one())
+        return database_time - time.time()
 
 
 def release_lease(settings: ServerSettings) -> LeaderLease:
@@ -230,8 +231,11 @@ def end_cluster(
     from orchestrator.adapters.ray.cluster import embedded_cluster
 
     is_joinable = bool(saved_options.load_host(settings.state_dir))
-    alive = embedded_cluster.find_cluster(settings.state_dir) is not None
-    if not alive and not embedded_cluster.stop_cluster(settings.state_dir, keep_snapshots=save):
+    is_running = embedded_cluster.find_cluster(settings.state_dir) is not None
+    # A lost cluster may have left processes and a record, which ``stop_cluster`` finds.
+    if not is_running and not embedded_cluster.stop_cluster(
+        settings.state_dir, keep_snapshots=save
+    ):
         return False, []
     lease = None
     jobs = list[Job]()
@@ -239,10 +243,10 @@ def end_cluster(
         leases = SqlLeases(engine)
         try:
             upgrade_database(settings)  # this may be the first command of a new version
-            known = leases.lease()
-            if known.cluster == embedded_name(settings):  # else the jobs run in another cluster
-                lease = leases.take(known, "keepstep down", known.cluster)
-            if alive and lease is not None:
+            current_lease = leases.lease()
+            if current_lease.cluster == embedded_name(settings):  # else the jobs run elsewhere
+                lease = leases.take(current_lease, "keepstep down", current_lease.cluster)
+            if is_running and lease is not None:
                 jobs = _take_down(
                     settings.model_copy(update={"ray_address": None}),
                     SqlStore(engine),
@@ -261,26 +265,29 @@ def end_cluster(
         else:
             embedded_cluster.stop_cluster(settings.state_dir)
         if lease is not None:
-            with suppress(Unavailable):  # then only a server with this state folder can take over
+            # If the release fails, only a server with this state folder can take over.
+            with suppress(Unavailable):
                 if is_joinable:
-                    _outwait_ranks(SqlStore(engine), say)
+                    _wait_for_remote_ranks(SqlStore(engine), say)
                 leases.release(lease.fence, cluster_gone=True)
     return True, jobs
 
 
 def _find_unsaved_jobs(engine: Engine) -> set[str] | None:
-    """Return the ids of the jobs whose snapshots may be newer than their checkpoints; None if the
-    database does not say.
+    """Return the ids of the jobs whose snapshots may be newer than their checkpoints.
+
+    Return None if the database does not say.
     """
     from orchestrator.adapters.db.store import SqlStore
 
     try:
-        return {job.id for job in SqlStore(engine).open_jobs()[0] if job.turn.site}
+        jobs, _ = SqlStore(engine).open_jobs()
+        return {job.id for job in jobs if job.turn.site}  # the site of its snapshots
     except Exception:  # the cluster must end in any case
         return None
 
 
-def _outwait_ranks(store: SqlStore, say: Callable[[str], None]) -> None:
+def _wait_for_remote_ranks(store: SqlStore, say: Callable[[str], None]) -> None:
     """Wait until ranks on joined machines have ended with their coordinators.
 
     The next cluster may know nothing of those machines.
@@ -326,11 +333,12 @@ def save_and_end_cluster(
 ) -> None:
     """End the running embedded cluster, but only if all its jobs have saved their state.
 
-    Raises SettingsError, Unavailable.
+    ``why`` completes "the built-in cluster ...". ``other_way`` is the command to suggest if jobs
+    are not saved. Raises SettingsError, Unavailable.
     """
     log.warning("the built-in cluster %s; its jobs save their state and continue in a new one", why)
     with open_database(settings.database_url) as engine:
-        problem = _save_all(settings, engine, say)[1]
+        _, problem = _save_all(settings, engine, say)
         if problem is not None:
             remedy = (
                 f"try again, use {other_way}, or accept lost steps with `keepstep down --force`"
@@ -359,33 +367,36 @@ def save_jobs(settings: ServerSettings, say: Callable[[str], None]) -> list[Job]
 def _save_all(
     settings: ServerSettings, engine: Engine, say: Callable[[str], None]
 ) -> tuple[list[Job], str | None]:
-    """Take down all jobs, and return them.
+    """Take the lease, let all jobs save their state and stop, and mark them as taken down.
 
-    If one is not saved, mark none, and return why. Raises SettingsError if a server leads.
+    Return the jobs and None. If one is not saved, mark none, and return no jobs and the reason.
+    Raises SettingsError if a server leads.
     """
     from orchestrator.adapters.db.repositories.leases import SqlLeases
     from orchestrator.adapters.db.store import SqlStore
 
     leases = SqlLeases(engine)
     store = SqlStore(engine)
-    known = leases.lease()
-    if is_foreign_lease(known, cluster_name(settings)):
+    current_lease = leases.lease()
+    if is_foreign_lease(current_lease, cluster_name(settings)):
         raise SettingsError(
-            f"ray_address: the jobs of this database run in {known.cluster}; "
+            f"ray_address: the jobs of this database run in {current_lease.cluster}; "
             "set KEEPSTEP_RAY_ADDRESS as for the server"
         )
-    time.sleep(LEASE_S * (known.holder is not None))  # a living holder renews it meanwhile
-    lease = leases.take(known, "keepstep down", cluster_name(settings))
+    if current_lease.holder is not None:
+        time.sleep(LEASE_S)  # a living holder renews the lease meanwhile, so that we cannot take it
+    lease = leases.take(current_lease, "keepstep down", cluster_name(settings))
     if lease is None:
         raise SettingsError(
-            f"the server {known.holder} would start the jobs again; "
+            f"the server {current_lease.holder} would start the jobs again; "
             "stop all servers and reconcilers first"
         )
     try:
-        problem = _stop_jobs(settings, store, lease.fence, True, say)
-        return [] if problem else cluster_shutdown.mark_taken_down(
-            store, lease.fence, SteadyClock()
-        ), problem
+        problem = _stop_jobs(settings, store, lease.fence, save=True, say=say)
+        jobs = (
+            [] if problem else cluster_shutdown.mark_taken_down(store, lease.fence, SteadyClock())
+        )
+        return jobs, problem
     finally:
         leases.release(lease.fence)
 
@@ -393,10 +404,9 @@ def _save_all(
 def _take_down(
     settings: ServerSettings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]
 ) -> list[Job]:
-    """Stop running jobs and mark them as taken down, so that the next server does not blame their
-    nodes.
+    """Stop the running jobs, mark them as taken down, and return them.
 
-    Return these jobs.
+    With that mark, the next server does not blame their nodes.
     """
     problem = _stop_jobs(settings, store, fence, save, say)
     if problem is not None:
@@ -411,33 +421,37 @@ def _take_down(
 def _stop_jobs(
     settings: ServerSettings, store: SqlStore, fence: int, save: bool, say: Callable[[str], None]
 ) -> str | None:
-    """Connect to the cluster for ``cluster_shutdown.stop_jobs``. Return why that was incomplete."""
+    """Connect to the cluster, store its jobs' last reports and, with ``save``, let them save.
+
+    Return why that was incomplete, or None.
+    """
     from orchestrator.adapters.ray.cluster.embedded_cluster import EmbeddedCluster
     from orchestrator.adapters.ray.connection import RayCluster
     from orchestrator.adapters.ray.existing_cluster import ExistingCluster
 
-    running = len(cluster_shutdown.list_live_jobs(store)[0])
-    if not running:  # connecting to the cluster takes seconds
+    live_jobs, _ = cluster_shutdown.list_live_jobs(store)
+    if not live_jobs:  # connecting to the cluster takes seconds
         return None
     if save:
+        noun = "jobs" if len(live_jobs) > 1 else "job"
         say(
-            f"saving {running} running job{'s' * (running > 1)} ... "
+            f"saving {len(live_jobs)} running {noun} ... "
             "To skip that, press Ctrl-C and run `keepstep down --force`"
         )
-    home = (
+    provider = (
         ExistingCluster(settings.ray_address)
         if settings.ray_address
         else EmbeddedCluster(settings.state_dir)
     )
     cluster = RayCluster(
-        home,
+        provider,
         f"ks-{store.installation()}",
         settings.state_dir / "driver-down.log",
         threading.Event(),
     )
     try:
         cluster.open()
-        complete = cluster_shutdown.stop_jobs(
+        is_complete = cluster_shutdown.stop_jobs(
             store,
             cluster,
             fence,
@@ -446,7 +460,7 @@ def _stop_jobs(
             save,
             time.sleep,
         )
-        return None if complete else "some jobs did not respond or stop in time"
+        return None if is_complete else "some jobs did not respond or stop in time"
     except Unavailable as error:
         return str(error)
     finally:

@@ -52,8 +52,9 @@ class GroupBackend(Protocol):
         ...
 
     def existing(self) -> set[tuple[str, int]]:
-        """Return all groups of this installation that have actors or a placement group in Ray, or
-        (found with a delay) orphans on a node.
+        """Return all groups of this installation that have actors or a placement group in Ray.
+
+        Those with only orphans on a node count too, but are found with a delay.
         """
         ...
 
@@ -69,9 +70,7 @@ class GroupBackend(Protocol):
         ...
 
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
-        """Reserve the new nodes of a running group, and pass ``grant`` to its coordinator, if it
-        has one.
-        """
+        """Reserve a running group's new nodes, and pass ``grant`` to its coordinator, if any."""
         ...
 
     def end(
@@ -83,11 +82,10 @@ class GroupBackend(Protocol):
         fence: int,
         will_resume: bool = False,
     ) -> None:
-        """Ask the coordinator, if there is one, to send SIGTERM to its ranks, and SIGKILL after
-        ``grace_s``.
+        """Ask the coordinator, if there is one, to end its ranks.
 
-        ``save``: afterwards, write
-        the newest training state to storage. ``will_resume``: also save what verifies that resume.
+        They get SIGTERM, and SIGKILL after ``grace_s``. ``save``: afterwards, write the newest
+        training state to storage. ``will_resume``: also save what verifies that resume.
         """
         ...
 
@@ -193,11 +191,10 @@ class MonitorBackend(Protocol):
     def check_network(
         self, nodes: Sequence[str], partners: Sequence[str]
     ) -> dict[str, CheckResult]:
-        """Run an all-reduce in random pairs, wait for it, and return a result for each of
-        ``nodes``.
+        """Run an all-reduce in random pairs, wait for it, and return a result for each node.
 
-        A node fails only if it also fails
-        with a partner that works. ``partners``: other nodes that may help.
+        A node fails only if it also fails with a partner that works. ``partners``: other nodes that
+        may help.
         """
         ...
 
@@ -209,10 +206,9 @@ class WarmUpBackend(Protocol):
     """
 
     def warm_up(self, spec: GroupSpec, secrets: Secrets) -> str | None:
-        """Build the runtime and import the libraries on the only node of ``spec``, which can take
-        minutes.
+        """Build the runtime and import the libraries on the only node of ``spec``.
 
-        Return why that failed.
+        That can take minutes. Return why it failed, or None.
         """
         ...
 
@@ -249,8 +245,9 @@ class NodeStore(Protocol):
         ...
 
     def blaming(self, after: int, since: float) -> list[tuple[int, Incident]]:
-        """Return incidents that blame a node, with their ids: those after the id ``after`` and the
-        Unix time ``since``, oldest first.
+        """Return the incidents that blame a node, with their ids, oldest first.
+
+        Only those after the id ``after`` and after the Unix time ``since`` count.
         """
         ...
 
@@ -271,10 +268,9 @@ class NodeStore(Protocol):
         ...
 
     def save_usage(self, usage: Mapping[str, Usage], fence: int, at: float) -> None:
-        """Replace the newest samples of these nodes, and add their GPUs to the history at this Unix
-        time.
+        """Replace the newest samples of these nodes, and add their GPUs to the history.
 
-        Raises LeaseLost.
+        ``at``: Unix seconds. Raises LeaseLost.
         """
         ...
 
@@ -342,8 +338,9 @@ class JobStore(Protocol):
         ...
 
     def open_jobs(self) -> tuple[list[Job], dict[str, Attempt]]:
-        """Return jobs that are not final or whose newest attempt has not ENDED, and their newest
-        attempts by job id.
+        """Return the jobs that the reconciler still handles, and their newest attempts by job id.
+
+        These jobs are not final, or their newest attempt has not ENDED.
         """
         ...
 
@@ -360,8 +357,9 @@ class JobStore(Protocol):
         ...
 
     def relist(self, job_id: str, new: Sequence[CheckpointRecord], gone: Collection[str]) -> None:
-        """Add ``new`` checkpoints (oldest first) to the job's list, and remove those whose URLs are
-        in ``gone``.
+        """Update a job's list of checkpoints.
+
+        ``new``: the checkpoints to add, oldest first. ``gone``: the URLs of those to remove.
         """
         ...
 
@@ -385,7 +383,6 @@ class LeaseStore(Protocol):
     def release(self, fence: int, *, cluster_gone: bool = False) -> None:
         """Release the lease unless another server took it.
 
-        It still names the cluster while attempts run there, except if
-        ``cluster_gone``.
+        It still names the cluster while attempts run there, except if ``cluster_gone``.
         """
         ...

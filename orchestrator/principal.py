@@ -44,13 +44,11 @@ class Principal:
     @property
     def who(self) -> str:
         """The subject of a sentence in a job's history."""
-        return (
-            "KeepStep"
-            if self.user == KEEPSTEP
-            else "a user"
-            if self.token is None
-            else f"user {self.user}"
-        )
+        if self.user == KEEPSTEP:
+            return "KeepStep"
+        if self.token is None:  # several people may share the server's own token
+            return "a user"
+        return f"user {self.user}"
 
     @property
     def token_id(self) -> str | None:
@@ -67,25 +65,30 @@ class Principal:
     def may(self, permission: Permission, project: str | None = None) -> bool:
         """Return whether the user has a permission in a project, or (None) in any."""
         projects = self.reach(permission)
-        return projects is None or (bool(projects) if project is None else project in projects)
+        if projects is None:  # in all projects
+            return True
+        return bool(projects) if project is None else project in projects
 
     def require(self, project: str | None = None) -> None:
-        """Raise ForbiddenError unless the user has the request's permission in a project, or (None)
-        in any.
+        """Raise ForbiddenError unless the user has the request's permission in a project.
+
+        With None, any project is enough.
         """
-        if not self.may(self.permission, project):
-            if project and self.may(self.permission):
-                raise ForbiddenError(
-                    f"user {self.user} is not in project {project}; "
-                    "an admin can change that with `keepstep user set`"
-                )
-            where = f" in project {project}" if project else ""
+        if self.may(self.permission, project):
+            return
+        if project and self.may(self.permission):  # only in other projects
             raise ForbiddenError(
-                f"user {self.user} has the role {self.role}, and may not "
-                f"{self.permission}{where}; ask an admin"
+                f"user {self.user} is not in project {project}; "
+                "an admin can change that with `keepstep user set`"
             )
+        where = f" in project {project}" if project else ""
+        raise ForbiddenError(
+            f"user {self.user} has the role {self.role}, and may not "
+            f"{self.permission}{where}; ask an admin"
+        )
 
     def audit(self, **facts: str) -> None:
+        """Set fields of this request's entry in the audit log, if it gets one."""
         if self.facts is not None:
             self.facts.update(facts)
 

@@ -33,7 +33,7 @@ def load_network(state_dir: Path) -> ClusterNetwork | None:
     Return None if the cluster was never open to other machines. Raises SettingsError.
     """
     path = state_dir / NETWORK_FILE
-    text = _read(path)
+    text = _read_or_empty(path)
     if not text:
         return None
     try:
@@ -65,7 +65,8 @@ def forget_host(state_dir: Path) -> None:
 
 
 def load_storage(state_dir: Path) -> str:
-    return _read(state_dir / STORAGE_FILE).removesuffix("\n")
+    """Return the URL of the storage that ``keepstep up`` has saved; empty for the default."""
+    return _read_or_empty(state_dir / STORAGE_FILE).removesuffix("\n")
 
 
 def save_storage(state_dir: Path, url: str) -> None:
@@ -73,7 +74,7 @@ def save_storage(state_dir: Path, url: str) -> None:
         replace_private(state_dir / STORAGE_FILE, f"{url}\n".encode())
 
 
-def _read(path: Path) -> str:
+def _read_or_empty(path: Path) -> str:
     try:
         return path.read_text()
     except (FileNotFoundError, NotADirectoryError, PermissionError):

@@ -104,7 +104,7 @@ class ServerSettings(BaseSettings):
 
     @field_validator("token")
     @classmethod
-    def _strong(cls, token: SecretStr | None) -> SecretStr | None:
+    def _require_strong_token(cls, token: SecretStr | None) -> SecretStr | None:
         if token is not None:
             text = token.get_secret_value()
             if len(text) < MIN_TOKEN or not all("!" <= c <= "~" for c in text):
@@ -134,7 +134,7 @@ class ServerSettings(BaseSettings):
 
     @field_validator("webhook_url")
     @classmethod
-    def _http(cls, url: SecretStr | None) -> SecretStr | None:
+    def _require_http_url(cls, url: SecretStr | None) -> SecretStr | None:
         if url is not None and not re.fullmatch(r"https?://[^\s/]+\S*", url.get_secret_value()):
             raise ValueError("must be a URL that starts with https:// or http:// and has no spaces")
         return url
@@ -205,19 +205,12 @@ class ServerSettings(BaseSettings):
     )
 
     @model_validator(mode="after")
-    def _complete(self) -> ServerSettings:
+    def _require_related_settings(self) -> ServerSettings:
         if self.tls_key and not self.tls_certificate:
             raise ValueError("tls_key needs tls_certificate; set both")
-        if (
-            len(
-                {
-                    self.oidc_issuer is None,
-                    self.oidc_client_id is None,
-                    self.oidc_client_secret is None,
-                }
-            )
-            > 1
-        ):
+        oidc_settings = (self.oidc_issuer, self.oidc_client_id, self.oidc_client_secret)
+        are_set = [setting is not None for setting in oidc_settings]
+        if any(are_set) and not all(are_set):
             raise ValueError(
                 "oidc_issuer, oidc_client_id and oidc_client_secret belong together; set all three"
             )
@@ -233,7 +226,7 @@ class ServerSettings(BaseSettings):
 
     @field_validator("project_uids")
     @classmethod
-    def _usable(cls, text: str) -> str:
+    def _validate_uids(cls, text: str) -> str:
         _parse_uids(text)
         return text
 
@@ -250,27 +243,30 @@ class ServerSettings(BaseSettings):
 
     @field_validator("warm_frameworks")
     @classmethod
-    def _known(cls, text: str) -> str:
-        if not set(_frameworks(text)) <= set(WARMABLE):
+    def _require_known_frameworks(cls, text: str) -> str:
+        if not set(_parse_frameworks(text)) <= set(WARMABLE):
             raise ValueError(f"must be auto, all, off, or some of {','.join(WARMABLE)}")
         return text
 
     @property
     def warm(self) -> WarmPolicy:
         return WarmPolicy(
-            _frameworks(self.warm_frameworks), ahead=self.warm_frameworks not in ("auto", "off")
+            _parse_frameworks(self.warm_frameworks),
+            ahead=self.warm_frameworks not in ("auto", "off"),
         )
 
     @field_validator("storage")
     @classmethod
-    def _same_from_every_folder(cls, storage: str) -> str:
+    def _normalize_storage(cls, storage: str) -> str:
+        """Refuse a URL with a password, and make a path absolute, so all processes agree on it."""
         if has_url_secret(storage):
             raise ValueError(NO_PASSWORD)
         return storage if "://" in storage else str(Path(storage).expanduser().absolute())
 
     @model_validator(mode="before")
     @classmethod
-    def _defaults(cls, values: dict[str, Any]) -> dict[str, Any]:
+    def _fill_defaults(cls, values: dict[str, Any]) -> dict[str, Any]:
+        """Fill in the defaults that depend on the state folder, and on what it has saved."""
         folder = Path(values["state_dir"])
         values["database_url"] = values.get("database_url") or f"sqlite:///{folder / 'keepstep.db'}"
         values["storage"] = (
@@ -278,8 +274,10 @@ class ServerSettings(BaseSettings):
             or saved_options.load_storage(folder)
             or str(folder / STORAGE_FOLDER)
         )
-        if not values.get("ray_address") and (host := saved_options.load_host(folder)):
-            values.setdefault("host", host)
+        if not values.get("ray_address"):
+            saved_host = saved_options.load_host(folder)  # where joined machines expect the cluster
+            if saved_host:
+                values.setdefault("host", saved_host)
         return values
 
     @classmethod
@@ -300,16 +298,19 @@ class ServerSettings(BaseSettings):
 
 
 def _is_network_host(host: str) -> bool:
+    """Return whether a name or address is a specific one that other machines could reach."""
     try:
         address = ip_address(host)
-    except ValueError:
+    except ValueError:  # it is a name
         return host.lower().rpartition(".")[2] != "localhost"
     return not (address.is_loopback or address.is_unspecified)
 
 
 def _parse_uids(text: str) -> range:
+    """Return the range that "FIRST-LAST" means. Raises ValueError if it has reserved ids."""
     match = re.fullmatch(r"([0-9]+)-([0-9]+)", text)
     uids = range(int(match[1]), int(match[2]) + 1) if match else range(0)
+    # Ids below 1000 are the system's, 65534 is "nobody", and 65535 is -1 in 16 bits.
     if not uids or uids[0] < 1000 or uids[-1] >= 2**31 or 65534 in uids or 65535 in uids:
         raise ValueError(
             "must be FIRST-LAST within 1000-65533 or 65536-2147483647, such as 50000-59999"
@@ -317,10 +318,13 @@ def _parse_uids(text: str) -> range:
     return uids
 
 
-def _frameworks(text: str) -> tuple[str, ...]:
-    return {"auto": WARMABLE, "all": WARMABLE, "off": ()}.get(
-        text, tuple(name.strip() for name in text.split(","))
-    )
+def _parse_frameworks(text: str) -> tuple[str, ...]:
+    """Return the frameworks that the setting ``warm_frameworks`` names."""
+    if text in ("auto", "all"):
+        return WARMABLE
+    if text == "off":
+        return ()
+    return tuple(name.strip() for name in text.split(","))
 
 
 def load_server_settings(state_dir: Path | str | None = None, **chosen: Any) -> ServerSettings:
@@ -335,8 +339,8 @@ def load_server_settings(state_dir: Path | str | None = None, **chosen: Any) -> 
         )
     except ValidationError as error:
         lines = [
-            f"{'.'.join(map(str, e['loc'])) or 'settings'}: {e['msg']}"
-            for e in error.errors(include_url=False, include_input=False)
+            f"{'.'.join(map(str, problem['loc'])) or 'settings'}: {problem['msg']}"
+            for problem in error.errors(include_url=False, include_input=False)
         ]
         raise SettingsError(
             f"invalid settings (from KEEPSTEP_* or {folder / CONFIG_FILE}):\n  "
@@ -365,7 +369,7 @@ def access_token(settings: ServerSettings) -> str:
     if settings.token is not None:
         return settings.token.get_secret_value()
     path = settings.state_dir / TOKEN_FILE
-    _make_once(path, lambda: secrets.token_urlsafe(32))
+    _create_private_file_once(path, lambda: secrets.token_urlsafe(32))
     token = read_stored_token(settings.state_dir)
     if token is None or len(token) < MIN_TOKEN:
         raise SettingsError(
@@ -385,7 +389,7 @@ def secrets_keys(settings: ServerSettings, make: bool) -> tuple[str, ...]:
     path = settings.state_dir / KEY_FILE
     try:
         if make:
-            _make_once(path, lambda: Fernet.generate_key().decode())
+            _create_private_file_once(path, lambda: Fernet.generate_key().decode())
         return split_keys(path.read_text()) if path.exists() else ()
     except (OSError, ValueError) as error:
         raise SettingsError(
@@ -409,22 +413,22 @@ def split_keys(text: str) -> tuple[str, ...]:
     return keys
 
 
-def _make_once(path: Path, text: Callable[[], str]) -> None:
+def _create_private_file_once(path: Path, text: Callable[[], str]) -> None:
     """Create a one-line file that only its owner can read, unless it exists.
 
     If two processes create it, one wins.
     """
     if not path.exists():
-        fresh = path.with_name(f"{path.name}.{secrets.token_hex(8)}")
-        descriptor = os.open(fresh, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        temporary = path.with_name(f"{path.name}.{secrets.token_hex(8)}")
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "w") as file:
             file.write(text() + "\n")
             file.flush()
             os.fsync(file.fileno())
         try:
-            os.link(fresh, path)
+            os.link(temporary, path)
         except FileExistsError:
             pass
         finally:
-            fresh.unlink()
+            temporary.unlink()
     path.chmod(0o600)

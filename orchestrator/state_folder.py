@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from pathlib import Path
 
@@ -19,7 +20,7 @@ def prepare_state_dir(folder: Path) -> None:
     try:
         folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         if not os.access(folder, os.W_OK | os.X_OK):
-            raise PermissionError(13, "no write permission")
+            raise PermissionError(errno.EACCES, "no write permission")
         # A folder with files, such as /srv, may serve other users.
         if is_own(folder.resolve()) and not any(folder.iterdir()):
             folder.chmod(0o700)

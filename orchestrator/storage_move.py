@@ -37,9 +37,9 @@ def adopt_storage(settings: ServerSettings, store: SqlStore, say: Callable[[str]
     """
     if settings.storage not in (store.storage(), settings.default_storage):
         _require_mounted(settings.storage)
-    if settings.ray_address is None and _leaves_default(settings, store):
-        _move(settings, store.installation(), say)
-        say(_advise_on_old(Path(settings.default_storage), store))
+    if settings.ray_address is None and _must_copy_default_storage(settings, store):
+        _move_storage(settings, store.installation(), say)
+        say(_advise_on_old_storage(Path(settings.default_storage), store))
     require_home(store, settings.storage)
     saved_options.save_storage(
         settings.state_dir, "" if settings.storage == settings.default_storage else settings.storage
@@ -47,27 +47,35 @@ def adopt_storage(settings: ServerSettings, store: SqlStore, say: Callable[[str]
 
 
 def _require_mounted(url: str) -> None:
-    """Refuse a bare mount point. A new storage has no marker yet that would show it."""
+    """Refuse a storage below a mount point of /etc/fstab that is not mounted.
+
+    A new storage has no marker yet that would show this.
+    """
     target = local_path(url)
     if target is None or not os.access(FSTAB, os.R_OK):
         return
-    rows = (
-        line.partition("#")[0].split() for line in FSTAB.read_text(errors="replace").splitlines()
-    )
-    planned = {Path(row[1].replace(r"\040", " ")) for row in rows if len(row) > 1}
-    for folder in planned.intersection(
-        (target, *target.parents, target.resolve(), *target.resolve().parents)
-    ) - {Path("/")}:
-        if not any(
-            Path(mount.mountpoint) == folder.resolve() for mount in psutil.disk_partitions(all=True)
-        ):
+    ancestors = {target, *target.parents, target.resolve(), *target.resolve().parents}
+    for folder in (_read_fstab_mount_points() & ancestors) - {Path("/")}:
+        mounted = {Path(mount.mountpoint) for mount in psutil.disk_partitions(all=True)}
+        if folder.resolve() not in mounted:
             raise SettingsError(
                 f"storage: {folder} is in {FSTAB} but not mounted, "
                 "so a mount would hide your jobs' files; mount it first"
             )
 
 
-def _leaves_default(settings: ServerSettings, store: SqlStore) -> bool:
+def _read_fstab_mount_points() -> set[Path]:
+    mount_points = set()
+    for line in FSTAB.read_text(errors="replace").splitlines():
+        entry, _, _comment = line.partition("#")
+        fields = entry.split()  # device, mount point, type, ...
+        if len(fields) > 1:
+            mount_points.add(Path(fields[1].replace(r"\040", " ")))
+    return mount_points
+
+
+def _must_copy_default_storage(settings: ServerSettings, store: SqlStore) -> bool:
+    """Return whether the jobs' files are in the default storage, and must go to a new one."""
     old = settings.default_storage
     installation = store.installation()
     if (
@@ -77,6 +85,7 @@ def _leaves_default(settings: ServerSettings, store: SqlStore) -> bool:
     ):
         return False
     try:
+        # An empty marker means that the files are there. A missing or UNCONFIRMED one does not.
         return open_folder(settings.storage).child(MARKS).size(installation) != 0
     except Exception as error:  # storage drivers raise anything
         raise SettingsError(
@@ -85,7 +94,11 @@ def _leaves_default(settings: ServerSettings, store: SqlStore) -> bool:
         ) from error
 
 
-def _move(settings: ServerSettings, installation: str, say: Callable[[str], None]) -> None:
+def _move_storage(settings: ServerSettings, installation: str, say: Callable[[str], None]) -> None:
+    """End the embedded cluster, copy the default storage to the new one, and move the marker.
+
+    Raises SettingsError, Unavailable.
+    """
     old = Path(settings.default_storage)
     url = settings.storage
     target = local_path(url)
@@ -112,18 +125,20 @@ def _move(settings: ServerSettings, installation: str, say: Callable[[str], None
         ) from error
 
 
-def _advise_on_old(old: Path, store: SqlStore) -> str:
+def _advise_on_old_storage(old: Path, store: SqlStore) -> str:
+    """Return a sentence that says whether the user may delete the old storage."""
     reasons = []
-    left = {entry.name for entry in old.iterdir()}.difference(FOLDERS)
-    if left:
-        reasons.append(f"KeepStep has not copied {format_file_names(left)}")
-    jobs = [
+    not_copied = {entry.name for entry in old.iterdir()}.difference(FOLDERS)
+    if not_copied:
+        reasons.append(f"KeepStep has not copied {format_file_names(not_copied)}")
+    open_jobs, _ = store.open_jobs()
+    job_ids = [
         job.id
-        for job in store.open_jobs()[0]
+        for job in open_jobs
         if any(str(path) in job.spec.model_dump_json() for path in (old, old.resolve()))
     ]
-    if jobs:
-        reasons.append(f"it is named in the spec of {format_file_names(jobs)}")
+    if job_ids:
+        reasons.append(f"it is named in the spec of {format_file_names(job_ids)}")
     if reasons:
         return f"Don't delete {old}: {', and '.join(reasons)}"
     return (

@@ -38,10 +38,10 @@ EXAMPLE = next(
     if (path := Path(__file__).parents[up] / "examples" / "char_lm" / "job.yaml").is_file()
 )
 NODES = 2
-LIMIT_S = 300
-WAIT_S = 30 * 60  # for a person who looks at the web page
-SHOW_EVERY = 50
-UNWRAPPED = 10_000  # columns, so that Rich breaks no lines in a file or pipe
+TIME_LIMIT_S = 300
+PAGE_WAIT_S = 30 * 60  # for a person who looks at the web page
+PRINT_EVERY_STEPS = 50
+UNWRAPPED_COLUMNS = 10_000  # so that Rich breaks no lines in a file or pipe
 STEP_LINE = re.compile(r"step=(\d+) loss=([\d.]+)")
 DEVICE_LINE = re.compile(r"device=(\w+)(:\d+)?$")
 WEIGHTS_LINE = re.compile(r"weights=([0-9a-f]{64})")
@@ -59,19 +59,21 @@ def run_demo(wait: bool | None, gpus: bool, steps: int) -> int:
 
     ``wait``: keep the server running at the end, to show the web page; None: only for a person at a
     terminal.
-    ``gpus``: give each node a GPU. ``steps``: of each run.
+    ``gpus``: give each node a GPU. ``steps``: how many steps each run trains.
     """
     console = Console(
         file=raw_stream(sys.stdout),
         highlight=False,
-        width=None if sys.stdout.isatty() else UNWRAPPED,
+        width=None if sys.stdout.isatty() else UNWRAPPED_COLUMNS,
     )
-    if gpus and (problem := _gpu_problem()):
+    if gpus and (problem := _find_gpu_problem()):
         console.print(f"[red]the demo cannot start:[/] {escape_markup(problem)}")
         return 1
-    size = ["--nodes", str(NODES), *(["--gpus-per-node", "1"] if gpus else [])]
+    up_options = ["--nodes", str(NODES)]
+    if gpus:
+        up_options += ["--gpus-per-node", "1"]
     console.print(
-        f"[bold]1.[/] keepstep up {' '.join(size)}   (SQLite, Ray with two local nodes, "
+        f"[bold]1.[/] keepstep up {' '.join(up_options)}   (SQLite, Ray with two local nodes, "
         "control loop, API)"
     )
     started = time.monotonic()
@@ -79,12 +81,14 @@ def run_demo(wait: bool | None, gpus: bool, steps: int) -> int:
     if gpus:  # jobs wait for the first check of a node with GPUs
         (folder / "health.toml").write_text("start_delay_seconds = 0\n")
     try:
-        with time_limit(LIMIT_S), temporary_server(folder, *size) as client:
+        with time_limit(TIME_LIMIT_S), temporary_server(folder, *up_options) as client:
             console.print(
                 f"   listens at {client.address} after {time.monotonic() - started:.1f} s"
             )
             _run_and_compare(client, console, gpus, steps)
-            if _is_interactive() if wait is None else wait:
+            if wait is None:
+                wait = _is_interactive()
+            if wait:
                 _show_page(client, console, folder)
             else:
                 console.print("To see such a run in your browser, use `keepstep demo --wait`.")
@@ -108,16 +112,19 @@ def run_demo(wait: bool | None, gpus: bool, steps: int) -> int:
 def _is_interactive() -> bool:
     """Return whether a person can press Enter. Some CI systems have a terminal too."""
     try:
-        return sys.stdout.isatty() and not os.environ.get("CI") and os.tcgetpgrp(0) == os.getpgrp()
+        if not sys.stdout.isatty() or os.environ.get("CI"):
+            return False
+        # Only the terminal's foreground process group gets its input.
+        return os.tcgetpgrp(0) == os.getpgrp()
     except OSError:  # the input is not a terminal
         return False
 
 
 def _show_page(client: Client, console: Console, folder: Path) -> None:
-    """Print the address of the run, and wait for Enter, a signal or ``WAIT_S``."""
-    signal.alarm(0)
+    """Print the address of the run, and wait for Enter, a signal or ``PAGE_WAIT_S``."""
+    signal.alarm(0)  # cancel the demo's time limit
     link = client.login_link(f"/jobs/{client.get('interrupted')['id']}")
-    terminal = os.isatty(0)  # ask now, because a closed terminal says no
+    stdin_is_terminal = os.isatty(0)  # ask now, because a closed terminal says no
     with suppress(KeyboardInterrupt, OSError):
         console.print(
             "\n[bold]7.[/] See the run, its loss curve and the kill in your browser:\n"
@@ -125,31 +132,33 @@ def _show_page(client: Client, console: Console, folder: Path) -> None:
             "\n   The link signs you in once, within 5 minutes. "
             f"After that, use the token in {escape_markup(str(folder / 'token'))}.\n"
             "   Press Enter to stop the server and delete the run. "
-            f"Otherwise that happens in {WAIT_S // 60} minutes.",
+            f"Otherwise that happens in {PAGE_WAIT_S // 60} minutes.",
             soft_wrap=True,
         )
-        if select.select([0], [], [], WAIT_S)[0] and not os.read(0, 1024) and not terminal:
-            time.sleep(WAIT_S)  # there is no input, as in a script
+        readable, _, _ = select.select([0], [], [], PAGE_WAIT_S)
+        is_end_of_input = bool(readable) and not os.read(0, 1024)
+        if is_end_of_input and not stdin_is_terminal:
+            time.sleep(PAGE_WAIT_S)  # there is no input, as in a script
 
 
-def _gpu_problem() -> str | None:
+def _find_gpu_problem() -> str | None:
     """Return why the nodes cannot each have a GPU; None if they can.
 
-    A child asks, so that this process holds no GPU.
+    A child process counts them, so that this process holds no GPU.
     """
-    count = (
+    count_script = (
         "import torch; print(torch.accelerator.device_count() if "
         "torch.accelerator.is_available() else 0)"
     )
-    done = subprocess.run(
-        [sys.executable, "-P", "-c", count], capture_output=True, text=True, check=False
+    child = subprocess.run(
+        [sys.executable, "-P", "-c", count_script], capture_output=True, text=True, check=False
     )
-    if done.returncode != 0:
-        return f"PyTorch cannot count the GPUs: {done.stderr[-2000:]}"
-    found = int(done.stdout.split()[-1])
-    if found < NODES:
+    if child.returncode != 0:
+        return f"PyTorch cannot count the GPUs: {child.stderr[-2000:]}"
+    gpu_count = int(child.stdout.split()[-1])
+    if gpu_count < NODES:
         return (
-            f"--gpus needs {NODES} GPUs, but PyTorch can use {found}. "
+            f"--gpus needs {NODES} GPUs, but PyTorch can use {gpu_count}. "
             "Check the driver and the build of PyTorch, or leave out --gpus"
         )
     return None
@@ -197,7 +206,7 @@ def _run_and_compare(client: Client, console: Console, gpus: bool, steps: int) -
         client, console, "uninterrupted", gpus, steps, kill_at=None
     ).follow()
     require_equal(interrupted, uninterrupted)
-    lost = sum(i["recovery_seconds"] or 0.0 for i in interrupted.incidents)
+    recovery_s = sum(i["recovery_seconds"] or 0.0 for i in interrupted.incidents)
     console.print("[bold]6.[/] Text from the trained model, and the SHA-256 of its weights:\n")
     console.print(escape_controls(interrupted.text), style="cyan", markup=False)
     console.print(
@@ -205,7 +214,7 @@ def _run_and_compare(client: Client, console: Console, gpus: bool, steps: int) -
         soft_wrap=True,
     )
     console.print(
-        f"\n[bold green]EQUAL, bit for bit.[/] The kill cost {lost:.2f} s and repeated "
+        f"\n[bold green]EQUAL, bit for bit.[/] The kill cost {recovery_s:.2f} s and repeated "
         f"{_format_steps(interrupted.again)}. KeepStep recovered on its own."
     )
 
@@ -230,23 +239,26 @@ class _DemoTraining:
         self._name = name
         self._kill_at = kill_at
         self._gpus = gpus
-        self._total = steps
-        self._job = ""
-        self._steps: list[int] = []
-        self._killed = self._recovery_shown = False
-        self._weights: str | None = None
-        self._written: list[str] = []
+        self._total_steps = steps
+        self._job_id = ""
+        self._logged_steps: list[int] = []
+        self._has_killed = False
+        self._recovery_shown = False
+        self._weights_hash: str | None = None
+        self._generated_lines: list[str] = []
 
     def follow(self) -> DemoResult:
-        self._job = self._submit()
-        number, kind = (
-            ("2", "PyTorch DDP on 2 nodes")
-            if self._kill_at
-            else ("5", "the same job without a kill")
-        )
+        """Submit the job, show its progress until it ends, and return its result."""
+        self._job_id = self._submit()
+        if self._kill_at:
+            section_number = "2"
+            description = "PyTorch DDP on 2 nodes"
+        else:
+            section_number = "5"
+            description = "the same job without a kill"
         self._console.print(
-            f"[bold]{number}.[/] keepstep submit -f {EXAMPLE.parent.name}/{EXAMPLE.name}\n"
-            f"   {self._job}: {kind}"
+            f"[bold]{section_number}.[/] keepstep submit -f {EXAMPLE.parent.name}/{EXAMPLE.name}\n"
+            f"   {self._job_id}: {description}"
         )
         columns = (
             TextColumn("   step"),
@@ -257,16 +269,21 @@ class _DemoTraining:
         with Progress(
             *columns, console=self._console, transient=True, disable=not self._console.is_terminal
         ) as progress:
-            task = progress.add_task("", total=self._total, loss="-")
-            for event in self._client.follow_logs(self._job, rank=0):
-                if event.kind == "log" and (found := STEP_LINE.search(event.data["text"])):
-                    progress.update(task, completed=int(found[1]), loss=found[2])
-                    self._step(int(found[1]), found[2], event)
-                elif event.kind == "log" and (found := DEVICE_LINE.match(event.data["text"])):
-                    self._show_device(found[1])
-                elif event.kind == "log" and self._steps:
-                    self._read_result(event.data["text"])
-        return self._ended()
+            task = progress.add_task("", total=self._total_steps, loss="-")
+            for event in self._client.follow_logs(self._job_id, rank=0):
+                if event.kind != "log":
+                    continue
+                text = event.data["text"]
+                if step_match := STEP_LINE.search(text):
+                    step = int(step_match[1])
+                    loss = step_match[2]
+                    progress.update(task, completed=step, loss=loss)
+                    self._on_step(step, loss, event)
+                elif device_match := DEVICE_LINE.match(text):
+                    self._show_device(device_match[1])
+                elif self._logged_steps:
+                    self._read_result(text)
+        return self._collect_result()
 
     def _submit(self) -> str:
         example = job_file.read_job_file(EXAMPLE)
@@ -274,69 +291,74 @@ class _DemoTraining:
             "python",
             "train.py",
             "--steps",
-            str(self._total),
+            str(self._total_steps),
             "--sample",
-            str(self._total * 2 // 3),
+            str(self._total_steps * 2 // 3),
         ]
-        command += ["--deterministic"] if self._gpus else []
+        if self._gpus:
+            command.append("--deterministic")
         resources = example.spec["resources"] | {"gpus_per_node": int(self._gpus)}
         spec = example.spec | {
             "name": self._name,
             "command": command,
             "resources": resources,
-            "success": {"steps": self._total},
+            "success": {"steps": self._total_steps},
         }
         return self._client.submit(replace(example, spec=spec))["id"]
 
     def _show_device(self, kind: str) -> None:
         if self._gpus and kind == "cpu":
             raise DemoError("the job got GPUs, but trains on CPUs")
-        if not self._steps:
+        if not self._logged_steps:
             self._console.print(
                 "   trains on CPUs"
                 if kind == "cpu"
                 else f"   trains on GPUs ({kind}), with deterministic kernels"
             )
 
-    def _step(self, step: int, loss: str, event: StreamEvent) -> None:
-        self._steps.append(step)
-        self._weights = None
-        self._written.clear()
-        if step % SHOW_EVERY == 0 or step == 1:
+    def _on_step(self, step: int, loss: str, event: StreamEvent) -> None:
+        """Record and print a step. Kill the rank when it is time, and later show the recovery."""
+        self._logged_steps.append(step)
+        # Only the output after the last step is the result.
+        self._weights_hash = None
+        self._generated_lines.clear()
+        if step % PRINT_EVERY_STEPS == 0 or step == 1:
             self._console.print(
                 f"   step {step:4d}   loss {loss}   generation {event.data['generation']}"
             )
-        if self._kill_at is not None and not self._killed and step >= self._kill_at:
+        if self._kill_at is not None and not self._has_killed and step >= self._kill_at:
             self._kill(step)
-        elif self._killed and not self._recovery_shown and event.data["generation"] > 0:
+        elif self._has_killed and not self._recovery_shown and event.data["generation"] > 0:
             self._show_recovery()
 
     def _read_result(self, text: str) -> None:
-        found = WEIGHTS_LINE.search(text)
-        if found:
-            self._weights = found[1]
+        """Keep a line that follows the last step: the weights' hash, or generated text."""
+        weights_match = WEIGHTS_LINE.search(text)
+        if weights_match:
+            self._weights_hash = weights_match[1]
         else:
-            self._written.append(text)
+            self._generated_lines.append(text)
 
     def _kill(self, step: int) -> None:
-        victim = next(rank for rank in self._client.ranks(self._job) if rank["rank"] == 1)
+        victim = next(rank for rank in self._client.ranks(self._job_id) if rank["rank"] == 1)
         assert victim["pid"] is not None
         os.kill(victim["pid"], signal.SIGKILL)
-        self._killed = True
+        self._has_killed = True
         self._console.print(
             f"[bold]3.[/] [red]kill -9 {victim['pid']}[/]   (rank 1, "
-            f"at step {step} of {self._total})"
+            f"at step {step} of {self._total_steps})"
         )
 
     def _show_recovery(self) -> None:
-        for incident in self._client.incidents(self._job):
+        """Print the incident of the kill, once the job has recovered and verified its resume."""
+        for incident in self._client.incidents(self._job_id):
             if incident["recovery_seconds"] is not None and incident["verification"]:
                 self._recovery_shown = True
                 phases = ", ".join(f"{name} {ms:.0f}" for name, ms in incident["phases_ms"].items())
                 seconds = incident["recovery_seconds"]
-                again = _format_steps(incident["lost_steps"])
+                lost_steps = _format_steps(incident["lost_steps"])
                 self._console.print(
-                    f"[bold]4.[/] [green]recovered in {seconds:.2f} s[/], {again} lost, "
+                    f"[bold]4.[/] [green]recovered in {seconds:.2f} s[/], {lost_steps} lost, "
                     f"state from {incident['restored_from']}\n"
                     f"   {escape_markup(incident['message'])}\n"
                     f"   phases in ms: {phases}"
@@ -349,20 +371,20 @@ class _DemoTraining:
         self._console.print(f"   [{color}]verification: {incident['verification']}[/], {repeated}")
         self._console.print(f"   {escape_markup(incident['verification_detail'])}")
 
-    def _ended(self) -> DemoResult:
-        job = self._client.get(self._job)
+    def _collect_result(self) -> DemoResult:
+        job = self._client.get(self._job_id)
         if job["state"] != "SUCCEEDED":
             raise DemoError(f"the job ended as {job['state']}: {job['message']}")
-        if self._killed and not self._recovery_shown:
+        if self._has_killed and not self._recovery_shown:
             self._show_recovery()
-        missing = sorted(set(range(1, self._total + 1)) - set(self._steps))
+        missing = sorted(set(range(1, self._total_steps + 1)) - set(self._logged_steps))
         if missing:
             raise DemoError(f"the job's log lacks steps {missing[:10]}")
         return DemoResult(
-            self._weights,
-            "".join(self._written).strip(),
-            len(self._steps) - self._total,
-            self._client.incidents(self._job),
+            weights=self._weights_hash,
+            text="".join(self._generated_lines).strip(),
+            again=len(self._logged_steps) - self._total_steps,
+            incidents=self._client.incidents(self._job_id),
         )
 
 
@@ -372,8 +394,6 @@ def escape_markup(text: str) -> str:
 
 
 def _format_steps(count: int | None) -> str:
-    return (
-        "an unknown number of steps"
-        if count is None
-        else f"{count} step{'' if count == 1 else 's'}"
-    )
+    if count is None:
+        return "an unknown number of steps"
+    return "1 step" if count == 1 else f"{count} steps"

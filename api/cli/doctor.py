@@ -1,5 +1,7 @@
 """Checks what a server needs on this machine, and suggests a remedy for each problem.
 
+Each ``_check_`` function returns what it found, or raises ``AdmissionError(problem, remedy)``.
+
 Invariants: every check runs, whatever the others find; a check that fails to run counts as a
 problem; the only thing written is a probe file in the storage, which is removed again.
 """
@@ -51,10 +53,10 @@ from workers.system import memory_limits
 from workers.system.private_files import OTHERS, find_unsafe_parent, is_accessible
 from workers.system.unix_users import TURN_ON_TLS
 
-MIN_DISK = 5 * GIB
+MIN_FREE_DISK_BYTES = 5 * GIB
 MIN_OPEN_FILES = 4096
 CONNECT_S = 3.0
-PACKAGES = [row.extra for row in BASES.values() if row.extra]
+FRAMEWORK_PACKAGES = [row.extra for row in BASES.values() if row.extra]
 
 
 def examine_all(settings: ServerSettings) -> list[Finding]:
@@ -73,14 +75,18 @@ def examine_server(settings: ServerSettings) -> list[Finding]:
 
 
 def _check_versions(_: ServerSettings) -> str:
-    found = []
-    for name in ("keepstep", "ray", *PACKAGES):
+    """List the installed versions, and check that a training framework is among them."""
+    installed = []
+    has_framework = False
+    for name in ("keepstep", "ray", *FRAMEWORK_PACKAGES):
         try:
-            found.append(f"{name} {version(name)}")
+            installed.append(f"{name} {version(name)}")
         except PackageNotFoundError:
             continue
-    text = f"Python {sys.version.split()[0]}, {', '.join(found)}"
-    if not any(f.split()[0] in PACKAGES for f in found):
+        if name in FRAMEWORK_PACKAGES:
+            has_framework = True
+    text = f"Python {sys.version.split()[0]}, {', '.join(installed)}"
+    if not has_framework:
         extras = format_choices(
             [f"keepstep[{row.extra}]" for row in BASES.values() if row.extra and row.adapter]
         )
@@ -107,21 +113,22 @@ def _check_state_folder(settings: ServerSettings) -> str:
             f"other users can read {token}",
             f"run `chmod 600 {token}`; for a new token, delete it and restart the server",
         )
-    opened = sorted(
+    exposed_files = sorted(
         str(file) for file in folder.iterdir() if file.is_file() and _is_open_to_others(file)
     )
-    if opened:
+    if exposed_files:
         raise AdmissionError(
-            f"other users can read {', '.join(opened)}", f"run `chmod 600 {' '.join(opened)}`"
+            f"other users can read {', '.join(exposed_files)}",
+            f"run `chmod 600 {' '.join(exposed_files)}`",
         )
     return str(folder)
 
 
 def _check_not_replaceable(folder: Path) -> None:
-    above = find_unsafe_parent(folder)
-    if above is not None:
+    unsafe_parent = find_unsafe_parent(folder)
+    if unsafe_parent is not None:
         raise AdmissionError(
-            f"every user of this machine can replace {folder}", f"run `chmod +t {above}`"
+            f"every user of this machine can replace {folder}", f"run `chmod +t {unsafe_parent}`"
         )
 
 
@@ -153,37 +160,40 @@ def _check_secrets(settings: ServerSettings) -> str:
 
 
 def _check_database(settings: ServerSettings) -> str:
-    shown = maintenance.redact_database_url(settings)
+    redacted_url = maintenance.redact_database_url(settings)
     try:
-        found = maintenance.missing_revisions(settings)
+        schema_check = maintenance.missing_revisions(settings)
     except Unavailable as error:
         raise AdmissionError(
-            f"{shown}: {error}", "start the database, or correct KEEPSTEP_DATABASE_URL"
+            f"{redacted_url}: {error}", "start the database, or correct KEEPSTEP_DATABASE_URL"
         ) from error
-    if found is None:
-        return f"{shown} does not exist yet; `keepstep up` creates it"
-    missing, took = found
+    if schema_check is None:
+        return f"{redacted_url} does not exist yet; `keepstep up` creates it"
+    missing, answer_s = schema_check
     if missing:
         raise AdmissionError(
-            f"{shown}: the schema lacks revisions {', '.join(missing)}", "run `keepstep db upgrade`"
+            f"{redacted_url}: the schema lacks revisions {', '.join(missing)}",
+            "run `keepstep db upgrade`",
         )
-    return f"{shown} answers in {took * 1000:.0f} ms; the schema is up to date"
+    return f"{redacted_url} answers in {answer_s * 1000:.0f} ms; the schema is up to date"
 
 
 def _check_cluster(settings: ServerSettings) -> str:
+    """Check that the embedded Ray cluster is private, or that an existing one is usable."""
     address = settings.ray_address
     if address is None:
         cluster = embedded_cluster.find_cluster(settings.state_dir)
         if cluster is None:
             return "no embedded cluster is running; `keepstep up` starts one"
-        opened = [
+        exposed_folders = [
             str(folder)
             for folder in cluster_record.cluster_folders(cluster)
             if folder.exists() and is_accessible(folder)
         ]
-        if opened:
+        if exposed_folders:
             raise AdmissionError(
-                f"other users can open {', '.join(opened)}", f"run `chmod 700 {' '.join(opened)}`"
+                f"other users can open {', '.join(exposed_folders)}",
+                f"run `chmod 700 {' '.join(exposed_folders)}`",
             )
         if cluster.host:
             return f"embedded, open to other machines at {cluster.address}"
@@ -215,14 +225,15 @@ def _compare_versions(address: str) -> str:
 
 
 def _check_storage(settings: ServerSettings) -> str:
+    """Check the storage's permissions and free space, and write and read back a probe file."""
     if "://" not in settings.storage and not Path(settings.storage).exists():
         return f"{settings.storage} does not exist yet; `keepstep up` creates it"
     problem = access.find_access_problem(settings.storage)
     if problem is not None:
         raise AdmissionError(*problem)
-    local = local_path(settings.storage)
-    if local is not None:
-        _check_not_replaceable(local)
+    local_folder = local_path(settings.storage)
+    if local_folder is not None:
+        _check_not_replaceable(local_folder)
     folder = open_folder(settings.storage)
     name = f".doctor-{secrets.token_hex(4)}"
     content = secrets.token_bytes(4096)
@@ -241,22 +252,23 @@ def _check_storage(settings: ServerSettings) -> str:
         ) from error
     finally:
         folder.remove(name)
-    took = (time.perf_counter() - began) * 1000
+    took_ms = (time.perf_counter() - began) * 1000
     if "://" in settings.storage:
-        return f"{settings.storage} writes and reads back 4 KiB in {took:.0f} ms"
-    free = shutil.disk_usage(settings.storage).free
-    if free < MIN_DISK:
+        return f"{settings.storage} writes and reads back 4 KiB in {took_ms:.0f} ms"
+    free_bytes = shutil.disk_usage(settings.storage).free
+    if free_bytes < MIN_FREE_DISK_BYTES:
         raise AdmissionError(
-            f"{settings.storage} has {free / GIB:.1f} GiB free",
-            f"free {MIN_DISK // GIB} GiB plus room for several checkpoints",
+            f"{settings.storage} has {free_bytes / GIB:.1f} GiB free",
+            f"free {MIN_FREE_DISK_BYTES // GIB} GiB plus room for several checkpoints",
         )
     return (
-        f"{settings.storage} writes and reads back 4 KiB in {took:.0f} ms, "
-        f"{free / GIB:.0f} GiB free"
+        f"{settings.storage} writes and reads back 4 KiB in {took_ms:.0f} ms, "
+        f"{free_bytes / GIB:.0f} GiB free"
     )
 
 
 def _check_isolation(settings: ServerSettings) -> str:
+    """Check that projects have the Unix users they need, and that the cluster can use them."""
     if not maintenance.database_exists(settings):
         return "unknown: this state folder has no server's database. Run this on the server"
     try:
@@ -268,11 +280,17 @@ def _check_isolation(settings: ServerSettings) -> str:
         raise AdmissionError(
             ". ".join(gaps), "see “Keep jobs apart” in the guide “Share a cluster”"
         )
-    shared = projects if settings.isolate_admins else shared_projects(projects, users)
-    names = [project.name for project in projects if project.unix_user or project in shared]
+    projects_needing_user = (
+        projects if settings.isolate_admins else shared_projects(projects, users)
+    )
+    names = [
+        project.name
+        for project in projects
+        if project.unix_user or project in projects_needing_user
+    ]
     if not names:
         return "only admins can run jobs"
-    # Else other machines run them, and each job says what is missing there.
+    # In an existing cluster, other machines run the jobs, and each job says what is missing there.
     if settings.ray_address is None:
         if os.geteuid() != 0:
             raise AdmissionError(
@@ -293,25 +311,25 @@ def _check_isolation(settings: ServerSettings) -> str:
 
 
 def _check_server(settings: ServerSettings) -> str:
-    found = read_server_record(settings.state_dir)
-    if found is None:
+    record = read_server_record(settings.state_dir)
+    if record is None:
         return "no server is running on this state folder; `keepstep up` starts one"
     try:
         answer = httpx.get(
-            f"{found.address}/readyz",
+            f"{record.address}/readyz",
             timeout=CONNECT_S,
             trust_env=False,
-            verify=build_ssl_context(found.address, found.certificate),
+            verify=build_ssl_context(record.address, record.certificate),
         )
         detail = str(answer.json()["detail"])
     except (httpx.HTTPError, ValueError, KeyError) as error:
         raise AdmissionError(
-            f"{found.address} does not answer: {error}",
+            f"{record.address} does not answer: {error}",
             "see server.log; if the server is gone, run `keepstep up`",
         ) from error
     if answer.status_code != httpx.codes.OK:
-        raise AdmissionError(f"{found.address} is not ready: {detail}", "see server.log")
-    return f"{found.address} is ready: {detail}"
+        raise AdmissionError(f"{record.address} is not ready: {detail}", "see server.log")
+    return f"{record.address} is ready: {detail}"
 
 
 def _check_port(settings: ServerSettings) -> str:
@@ -322,8 +340,8 @@ def _check_port(settings: ServerSettings) -> str:
         try:
             bind_beside_guards(probe, (settings.host, settings.port))
         except OSError as error:
-            found = read_server_record(settings.state_dir)
-            if found is not None and urlsplit(found.address).port == settings.port:
+            record = read_server_record(settings.state_dir)
+            if record is not None and urlsplit(record.address).port == settings.port:
                 return f"the server of this state folder listens on {settings.host}:{settings.port}"
             raise AdmissionError(
                 f"{settings.host}:{settings.port}: {error.strerror}",
@@ -334,19 +352,19 @@ def _check_port(settings: ServerSettings) -> str:
 
 def _check_clock(settings: ServerSettings) -> str:
     """Compare this machine's clock with PostgreSQL's: times from both appear in one history."""
-    ahead = maintenance.measure_clock_offset(settings)
-    if ahead is None:
+    offset_s = maintenance.measure_clock_offset(settings)
+    if offset_s is None:
         return "SQLite uses this machine's clock"
-    if abs(ahead) > MAX_CLOCK_SKEW_S:
+    if abs(offset_s) > MAX_CLOCK_SKEW_S:
         raise AdmissionError(
-            f"the database's clock is {ahead:+.1f} s off this machine's",
+            f"the database's clock is {offset_s:+.1f} s off this machine's",
             "synchronize both machines with NTP or chrony",
         )
-    return f"the database's clock is {ahead:+.2f} s off this machine's"
+    return f"the database's clock is {offset_s:+.2f} s off this machine's"
 
 
 def _check_open_files(_: ServerSettings) -> str:
-    limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+    limit, _hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit < MIN_OPEN_FILES:
         raise AdmissionError(
             f"a process may open {limit} files",

@@ -24,7 +24,7 @@ from workers.health.admission import AdmissionError, Finding, run_check
 from workers.health.inspector import examine_machine
 from workers.health.storage_proof import StorageUnusable, build_not_shared_error, require_writable
 
-ROWS = 3  # for each check and outcome, and one more for all other nodes
+MAX_ROWS = 3  # for each check and outcome, and one more for all other nodes
 LOST = Finding(
     "answer",
     False,
@@ -48,30 +48,32 @@ def examine_nodes(settings: ServerSettings) -> list[Finding]:
     """
     try:
         if settings.ray_address is not None:
-            found = survey_nodes(settings.ray_address, {}, settings.storage)
+            findings = survey_nodes(settings.ray_address, {}, settings.storage)
         elif (cluster := embedded_cluster.find_cluster(settings.state_dir)) is not None:
-            found = survey_nodes(cluster.address, cluster.ray_variables, settings.storage)
-            # Its machine is listed as a node.
-            found = [(name, finding) for name, finding in found if name != HEAD or not finding.ok]
+            findings = survey_nodes(cluster.address, cluster.ray_variables, settings.storage)
+            # The head's machine is also listed as a node, so keep only the head's problems.
+            findings = [
+                (name, finding) for name, finding in findings if name != HEAD or not finding.ok
+            ]
         else:
             return []
-        absent = find_absent_nodes(settings, {name for name, _ in found})
+        absent = find_absent_nodes(settings, {name for name, _ in findings})
     except (Unavailable, SettingsError, OSError) as error:
         return [
             Finding(
                 "nodes",
-                False,
-                f"not checked: {error}",
-                "run this beside a running server, with its user and its variables",
+                ok=False,
+                detail=f"not checked: {error}",
+                remedy="run this beside a running server, with its user and its variables",
             )
         ]
-    return group_findings([*absent, *found])
+    return group_findings([*absent, *findings])
 
 
 def find_absent_nodes(
     settings: ServerSettings, present: Collection[str]
 ) -> list[tuple[str, Finding]]:
-    """Return a finding for each other node that the server lists.
+    """Return (node name, finding) for each node that the server lists, but that is not ``present``.
 
     Raises SettingsError, Unavailable.
     """
@@ -79,26 +81,31 @@ def find_absent_nodes(
     return sorted((record.name, SHUT_DOWN if record.is_shut_down else LOST) for record in absent)
 
 
-def group_findings(found: Iterable[tuple[str, Finding]]) -> list[Finding]:
-    """Merge the findings of nodes into a few rows for each check.
+def group_findings(node_findings: Iterable[tuple[str, Finding]]) -> list[Finding]:
+    """Merge (node name, finding) pairs into a few rows for each check.
 
-    Those that differ only in numbers share a row.
+    Findings whose texts differ only in numbers share a row.
     """
+    # (name of the check, whether it passed) -> text without numbers -> pairs
     outcomes: dict[tuple[str, bool], dict[str, list[tuple[str, Finding]]]] = {}
-    for node, finding in found:
-        alike = outcomes.setdefault((finding.name, finding.ok), {})
-        alike.setdefault(re.sub(r"\d+", "", finding.sentence), []).append((node, finding))
+    for node, finding in node_findings:
+        groups_by_text = outcomes.setdefault((finding.name, finding.ok), {})
+        text_without_numbers = re.sub(r"\d+", "", finding.sentence)
+        groups_by_text.setdefault(text_without_numbers, []).append((node, finding))
     rows: list[Finding] = []
-    for _, alike in sorted(outcomes.items()):
-        groups = sorted(alike.values(), key=len, reverse=True)
-        others = [one for group in groups[ROWS:] for one in group]
-        rows += [_as_row(group) for group in (*groups[:ROWS], others) if group]
+    for _, groups_by_text in sorted(outcomes.items()):
+        largest_first = sorted(groups_by_text.values(), key=len, reverse=True)
+        rows += [_merge_into_row(group) for group in largest_first[:MAX_ROWS]]
+        remainder = [pair for group in largest_first[MAX_ROWS:] for pair in group]
+        if remainder:
+            rows.append(_merge_into_row(remainder))
     return rows
 
 
-def _as_row(group: Sequence[tuple[str, Finding]]) -> NodesFinding:
+def _merge_into_row(group: Sequence[tuple[str, Finding]]) -> NodesFinding:
+    """Merge (node name, finding) pairs into one row. The first finding stands for all."""
     names = tuple(dict.fromkeys(name for name, _ in group))
-    first = group[0][1]
+    _, first = group[0]
     listed = format_names(names)
     example = "" if all(finding == first for _, finding in group) else f". On {names[0]}"
     return NodesFinding(
@@ -126,6 +133,7 @@ def examine_member(settings: ServerSettings) -> list[Finding]:
 
 
 def _check_running(settings: ServerSettings) -> str:
+    """Check that this machine's node runs, which is the case if ``require_no_node`` refuses."""
     try:
         membership.require_no_node(settings.state_dir)
     except SettingsError:

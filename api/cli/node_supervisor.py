@@ -36,7 +36,7 @@ from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.errors import Unavailable
 from workers.system.private_files import private_opener
 
-KNOCK_INTERVAL_S = 1.0
+RETRY_INTERVAL_S = 1.0
 MAX_PAUSE_S = 30.0  # between starts that fail
 
 
@@ -53,24 +53,24 @@ class NodeStartOptions(BaseModel):
 
 
 class NodeSupervisor:
-    """Runs this machine's node, and restarts it whenever it ends.
+    """Runs this machine's node in a child process, and restarts it whenever it ends.
 
-    ``environment``: the node's. ``joined`` gets the head's address each time that the node has
-    joined.
+    ``environment``: the child's variables. ``on_joined`` gets the head's address each time that
+    the node has joined.
     """
 
     def __init__(
         self,
-        order: NodeStartOptions,
+        options: NodeStartOptions,
         environment: Mapping[str, str],
-        joined: Callable[[str], None] | None = None,
+        on_joined: Callable[[str], None] | None = None,
     ) -> None:
-        self._order = order
+        self._options = options
         self._environment = environment
-        self._joined = joined
+        self._on_joined = on_joined
         self._child: subprocess.Popen[bytes] | None = None
         self._is_stopping = False
-        self._is_joined = False  # the latest child
+        self._child_has_joined = False  # refers to the latest child
         self._last_remark = ""
 
     def run(self) -> None:
@@ -79,46 +79,48 @@ class NodeSupervisor:
         Raises Unavailable if the head answers but the first start fails, as with a wrong option.
         """
         for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, self._stop)
+            signal.signal(number, self._on_stop_signal)
         has_ever_joined = False
-        pause_s = KNOCK_INTERVAL_S
+        pause_s = RETRY_INTERVAL_S
         while self._wait_for_head():
             problem = self._run_child()
             if self._is_stopping:
                 return
-            has_ever_joined |= self._is_joined
-            if not has_ever_joined and self._knock() is None:
+            if self._child_has_joined:
+                has_ever_joined = True
+            if not has_ever_joined and self._find_head_problem() is None:
                 raise Unavailable(problem)
-            if self._is_joined:
+            if self._child_has_joined:
                 self._last_remark = ""
-                pause_s = KNOCK_INTERVAL_S
-                self._remark(
+                pause_s = RETRY_INTERVAL_S
+                self._print_once(
                     f"this machine has lost the cluster, and rejoins by itself ({problem})"
                 )
             else:
                 pause_s = min(2 * pause_s, MAX_PAUSE_S)
-                self._remark(f"cannot rejoin yet: {problem}")
+                self._print_once(f"cannot rejoin yet: {problem}")
             self._pause(pause_s)
 
-    def _stop(self, number: int, _frame: object) -> None:
+    def _on_stop_signal(self, number: int, _frame: object) -> None:
         self._is_stopping = True
         if self._child is not None:
             # During imports, SIGINT would print a traceback.
-            self._child.send_signal(number if self._is_joined else signal.SIGTERM)
+            self._child.send_signal(number if self._child_has_joined else signal.SIGTERM)
 
     def _wait_for_head(self) -> bool:
-        """Return False if a signal came first."""
-        while not self._is_stopping and (problem := self._knock()):
-            self._remark(
+        """Wait until the head accepts connections. Return False if a stop signal came first."""
+        while not self._is_stopping and (problem := self._find_head_problem()):
+            self._print_once(
                 f"waiting for the cluster ({problem}); "
                 "check that it runs, and that your firewall allows that port"
             )
-            self._pause(KNOCK_INTERVAL_S)
+            self._pause(RETRY_INTERVAL_S)
         return not self._is_stopping
 
-    def _knock(self) -> str | None:
+    def _find_head_problem(self) -> str | None:
+        """Return why the head cannot be reached, or None if it accepts connections."""
         try:
-            check_reachable(self._order.head)
+            check_reachable(self._options.head)
         except Unavailable as error:
             if isinstance(error.__cause__, ValueError):  # a malformed address
                 raise
@@ -127,16 +129,16 @@ class NodeSupervisor:
 
     def _run_child(self) -> str:
         """Run the node once, and return why it has ended."""
-        self._is_joined = False
+        self._child_has_joined = False
         problem = ""
-        ours, theirs = os.pipe()
+        read_fd, write_fd = os.pipe()
         command = [
             sys.executable,
             "-P",
             "-m",
             __name__,
-            self._order.model_dump_json(),
-            str(theirs),
+            self._options.model_dump_json(),
+            str(write_fd),
             str(os.getpid()),
         ]
         # In its own session, or Ctrl-C would also reach Ray's processes.
@@ -144,34 +146,34 @@ class NodeSupervisor:
             command,
             stdin=subprocess.DEVNULL,
             env=self._environment,
-            pass_fds=[theirs],
+            pass_fds=[write_fd],
             start_new_session=True,
         )
-        os.close(theirs)
-        if self._is_stopping:
+        os.close(write_fd)
+        if self._is_stopping:  # the signal came before there was a child to pass it to
             self._child.terminate()
-        with open(ours) as reports:
+        with open(read_fd) as reports:
             for line in reports:
                 problem = line.strip()
-                self._is_joined |= not problem
-                if self._joined and not problem:
-                    self._joined(self._order.head)
+                if not problem:  # an empty line means that the node has joined
+                    self._child_has_joined = True
+                    if self._on_joined:
+                        self._on_joined(self._options.head)
         code = self._child.wait()
-        return (
-            problem
-            or f"the node ended with exit code {code}; see {self._order.log or 'the output above'}"
-        )
+        output_place = self._options.log or "the output above"
+        return problem or f"the node ended with exit code {code}; see {output_place}"
 
     def _pause(self, seconds: float) -> None:
         deadline = time.monotonic() + seconds
         while not self._is_stopping and time.monotonic() < deadline:
             time.sleep(0.1)
 
-    def _remark(self, text: str) -> None:
+    def _print_once(self, text: str) -> None:
+        """Print ``text`` to stderr, unless it repeats the previous remark."""
         if text == self._last_remark:
             return
         self._last_remark = text
-        if self._order.as_json:
+        if self._options.as_json:
             show.print_json({"detail": text}, sys.stderr)
         else:
             show.print_remark(text)
@@ -185,27 +187,32 @@ def run_node(
     port: int = 0,
     joined: Callable[[], None] = lambda: None,
 ) -> None:
-    """Run a node in this process until a signal arrives. See ``network_node.run_ray_node``."""
-    stop, runs = threading.Event(), threading.Event()
+    """Run a node in this process until a signal arrives. See ``network_node.run_ray_node``.
 
-    def end(*_: object) -> None:
-        stop.set()
-        if not runs.is_set():
+    ``cluster``: the address of the head to join; None makes this node the head, on ``port``.
+    ``joined`` is called once the node is up.
+    """
+    stop_requested = threading.Event()
+    node_is_up = threading.Event()
+
+    def on_stop_signal(*_: object) -> None:
+        stop_requested.set()
+        if not node_is_up.is_set():
             raise SystemExit(show.INTERRUPTED)  # starting a node cannot be interrupted otherwise
 
-    def ready(running: str, offer: OfferedResources) -> None:
-        runs.set()
+    def announce_ready(head_address: str, offer: OfferedResources) -> None:
+        node_is_up.set()
         joined()
         if as_json:
-            show.print_json({"cluster": running, **asdict(offer)})
+            show.print_json({"cluster": head_address, **asdict(offer)})
         elif cluster is None:
             show.print_line(
-                f"cluster: {running}\nOther machines join with: keepstep worker {running}"
+                f"cluster: {head_address}\nOther machines join with: keepstep worker {head_address}"
             )
         else:
             resources = f"{offer.cpus} CPUs, {offer.gpus} GPUs and {offer.memory_gb} GiB"
             show.print_line(
-                f"this machine has joined {running} as {offer.name}, and offers {resources}"
+                f"this machine has joined {head_address} as {offer.name}, and offers {resources}"
             )
         sys.stdout.flush()
 
@@ -214,8 +221,8 @@ def run_node(
             print(json.dumps({"detail": text}) if as_json else text, file=sys.stderr, flush=True)
 
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, end)
-    run_ray_node(machine, stop, ready, say, cluster, port)
+        signal.signal(number, on_stop_signal)
+    run_ray_node(machine, stop_requested, announce_ready, say, cluster, port)
 
 
 def _divert_rays_output(log: Path) -> None:
@@ -223,6 +230,7 @@ def _divert_rays_output(log: Path) -> None:
 
     Our own messages still reach the user.
     """
+    # Python keeps copies of the original streams, while descriptors 1 and 2 lead to the file.
     sys.stdout, sys.stderr = (os.fdopen(os.dup(number), "w", buffering=1) for number in (1, 2))
     logging.disable(logging.ERROR)  # Ray's handler writes to sys.stderr
     empty_if_large(log)
@@ -231,15 +239,21 @@ def _divert_rays_output(log: Path) -> None:
             os.dup2(file.fileno(), number)
 
 
-def _run_as_child(order: NodeStartOptions, pipe: int, parent: int) -> None:
-    die_with_parent(parent)
-    os.set_inheritable(pipe, False)
-    if order.log is not None:
-        _divert_rays_output(order.log)
+def _run_as_child(options: NodeStartOptions, report_fd: int, parent_pid: int) -> None:
+    """Run the node as the supervisor's child, and then end the process.
+
+    Write an empty line to ``report_fd`` once the node has joined, and any error as one line.
+    """
+    die_with_parent(parent_pid)
+    os.set_inheritable(report_fd, False)
+    if options.log is not None:
+        _divert_rays_output(options.log)
     terminal.guard_streams()
-    with open(pipe, "w", buffering=1) as reports:
+    with open(report_fd, "w", buffering=1) as reports:
         try:
-            run_node(order.machine, order.as_json, order.head, joined=lambda: print(file=reports))
+            run_node(
+                options.machine, options.as_json, options.head, joined=lambda: print(file=reports)
+            )
         except (Unavailable, ClientError, OSError) as error:
             print(*str(error).split(), file=reports)
     sys.stdout.flush()

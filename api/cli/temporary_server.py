@@ -49,20 +49,26 @@ class ServerStopError(Exception):
 def time_limit(seconds: int) -> Iterator[None]:
     """Treat SIGTERM and a closed terminal like Ctrl-C, and raise TimeoutError after ``seconds``."""
 
-    def terminate(*_: object) -> None:
+    def raise_interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    def too_late(*_: object) -> None:
+    def raise_timeout(*_: object) -> None:
         raise TimeoutError(f"it did not finish within {seconds} s")
 
-    handlers = {signal.SIGTERM: terminate, signal.SIGHUP: terminate, signal.SIGALRM: too_late}
-    before = {number: signal.signal(number, handler) for number, handler in handlers.items()}
+    handlers = {
+        signal.SIGTERM: raise_interrupt,
+        signal.SIGHUP: raise_interrupt,
+        signal.SIGALRM: raise_timeout,
+    }
+    previous_handlers = {
+        number: signal.signal(number, handler) for number, handler in handlers.items()
+    }
     signal.alarm(seconds)
     try:
         yield
     finally:
         signal.alarm(0)
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
 
 
@@ -78,32 +84,33 @@ def temporary_server(folder: Path, *options: str) -> Iterator[Client]:
     with (folder / "up.log").open("w+") as log:
         # In its own session, so that Ctrl-C reaches only this process, which then shuts down in
         # order.
-        up = subprocess.Popen(
+        server = subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=log, text=True, start_new_session=True
         )
         try:
-            assert up.stdout is not None
-            line = up.stdout.readline()
+            assert server.stdout is not None
+            ready_line = server.stdout.readline()
             token = read_stored_token(folder)
-            if not line or token is None:
+            if not ready_line or token is None:
                 log.seek(0)
                 raise ServerStartError(f"the server did not start: {log.read()[-2000:]}")
-            with Client(json.loads(line)["address"], token) as client:
+            with Client(json.loads(ready_line)["address"], token) as client:
                 yield client
         finally:
-            _stop(up, folder)
+            _stop_server(server, folder)
 
 
-def _stop(up: subprocess.Popen[str], folder: Path) -> None:
+def _stop_server(server: subprocess.Popen[str], folder: Path) -> None:
+    """Stop the server and its cluster, and remove the state folder. Raises ServerStopError."""
+    # Neither the time limit nor another Ctrl-C may interrupt the shutdown.
     signal.alarm(0)
-    # Finish the shutdown.
-    before = [signal.signal(number, signal.SIG_IGN) for number in STOP_SIGNALS]
+    previous_handlers = [signal.signal(number, signal.SIG_IGN) for number in STOP_SIGNALS]
     try:
-        up.terminate()  # first, because `keepstep down` refuses while a server is starting
+        server.terminate()  # first, because `keepstep down` refuses while a server is starting
         with suppress(subprocess.TimeoutExpired):
-            up.wait(STOP_S)
-        up.kill()
-        up.wait()
+            server.wait(STOP_S)
+        server.kill()
+        server.wait()
         command = [*KEEPSTEP, "down", "--force", "--state-dir", str(folder)]
         down = subprocess.run(command, capture_output=True, text=True, check=False, timeout=DOWN_S)
         if down.returncode != 0:
@@ -112,5 +119,5 @@ def _stop(up: subprocess.Popen[str], folder: Path) -> None:
     except subprocess.TimeoutExpired:
         raise ServerStopError(f"its processes did not end within {DOWN_S} s") from None
     finally:
-        for number, handler in zip(STOP_SIGNALS, before, strict=True):
+        for number, handler in zip(STOP_SIGNALS, previous_handlers, strict=True):
             signal.signal(number, handler)

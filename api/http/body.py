@@ -34,7 +34,7 @@ from orchestrator.core.spec.value_types import SUBMITTED
 MAX_JSON = 1024 * 1024  # bytes
 # In all lists and mappings of a body together; the largest valid job spec has half as many.
 MAX_ENTRIES = 5000
-LARGE = 16 * 1024  # bytes; larger bodies are parsed in a thread
+LARGE_BODY_BYTES = 16 * 1024  # larger bodies are parsed in a thread
 # A client that sends fewer bytes in this time has stalled.
 STALLED_S = 30.0
 STALLED_BYTES = 16 * 1024
@@ -52,7 +52,9 @@ def json_body(model: type[Model], required: bool = True) -> Callable[[Request], 
     """
 
     async def read(request: Request) -> Model:
-        body = await read_body(request) or (b"" if required else b"{}")
+        body = await read_body(request)
+        if not body and not required:
+            return await parse_json(model, b"{}")
         return await parse_json(model, body)
 
     return read
@@ -60,14 +62,13 @@ def json_body(model: type[Model], required: bool = True) -> Callable[[Request], 
 
 async def parse_json(model: type[Model], body: bytes | bytearray) -> Model:
     """Validate a body without blocking other requests. Raises HttpError 422."""
-    return (
-        validate_body(model, body)
-        if len(body) < LARGE
-        else await threads.BODIES.ask(validate_body, model, body)
-    )
+    if len(body) < LARGE_BODY_BYTES:
+        return validate_body(model, body)
+    return await threads.BODIES.ask(validate_body, model, body)
 
 
 def validate_body(model: type[Model], body: bytes | bytearray) -> Model:
+    """Parse a JSON body into ``model``. Raises HttpError 422, also for a duplicate key."""
     if has_more_entries(body, MAX_ENTRIES):  # before validation, which is slowest for invalid input
         message = (
             f"has too many entries; a body may have {MAX_ENTRIES} in all its lists and mappings "
@@ -75,16 +76,18 @@ def validate_body(model: type[Model], body: bytes | bytearray) -> Model:
         )
         raise validation_error([FieldProblem(field="", message=message)])
     try:
-        made = model.model_validate_json(body, context=SUBMITTED)
-        # pydantic has read 3.10 as 3.1.
-        if model is JobSpec and (written := load_json(body)) != json.loads(body):
-            made = model.model_validate_json(json.dumps(written), context=SUBMITTED)
+        parsed = model.model_validate_json(body, context=SUBMITTED)
+        if model is JobSpec:
+            # pydantic reads the number 3.10 as 3.1, while load_json keeps what the user wrote.
+            as_written = load_json(body)
+            if as_written != json.loads(body):
+                parsed = model.model_validate_json(json.dumps(as_written), context=SUBMITTED)
     except ValidationError as error:
         raise validation_error(_list_problems(error, model)) from error
-    names = list(find_duplicate_keys(json.loads(body, object_pairs_hook=KeyValuePairs)))
-    if names:
-        raise validation_error([FieldProblem(field=name, message=TWICE) for name in names])
-    return made
+    duplicate_keys = list(find_duplicate_keys(json.loads(body, object_pairs_hook=KeyValuePairs)))
+    if duplicate_keys:
+        raise validation_error([FieldProblem(field=name, message=TWICE) for name in duplicate_keys])
+    return parsed
 
 
 class NoFields(BaseModel):
@@ -108,7 +111,7 @@ async def stream_body(request: Request) -> AsyncIterator[bytes]:
     """Yield the body as it arrives. Raises HttpError 408 if the client stalls."""
     chunks = aiter(request.stream())
     waited_s = 0.0
-    came = 0
+    received_bytes = 0
     while True:
         began = time.monotonic()
         try:
@@ -123,10 +126,10 @@ async def stream_body(request: Request) -> AsyncIterator[bytes]:
         if chunk is None:
             return
         waited_s = waited_s + time.monotonic() - began
-        came = came + len(chunk)
-        if came >= STALLED_BYTES:
+        received_bytes = received_bytes + len(chunk)
+        if received_bytes >= STALLED_BYTES:  # enough progress, so the time limit starts over
             waited_s = 0.0
-            came = 0
+            received_bytes = 0
         yield chunk
 
 
@@ -199,12 +202,14 @@ async def read_form(request: Request, max_files: int) -> FormData:
 
 
 async def _form_chunks(request: Request) -> AsyncGenerator[bytes]:
-    size = 0
+    """Yield a form's body as it arrives. Raises HttpError if it is too large or stalls."""
+    received_bytes = 0
     async for chunk in stream_body(request):
-        if size < MAX_PARTS * MAX_JSON:  # the fields cannot have more, and files go to disk
+        # Only text fields stay in memory, and they cannot be larger than this. Files go to disk.
+        if received_bytes < MAX_PARTS * MAX_JSON:
             reserve_memory(request, len(chunk))
-        size += len(chunk)
-        if size > MAX_PACKED + MAX_JSON:
+        received_bytes += len(chunk)
+        if received_bytes > MAX_PACKED + MAX_JSON:
             detail = (
                 f"the code is larger than {MAX_PACKED // 1024**2} MiB; "
                 "leave data out and read it from shared storage"
@@ -214,8 +219,10 @@ async def _form_chunks(request: Request) -> AsyncGenerator[bytes]:
 
 
 def _list_problems(error: ValidationError, model: type[BaseModel]) -> list[FieldProblem]:
-    if error.error_count() == 1 and (only := error.errors()[0])["type"] == "json_invalid":
-        return [FieldProblem(field="", message=f"not valid JSON in UTF-8: {only['msg']}")]
+    if error.error_count() == 1:
+        [only] = error.errors()
+        if only["type"] == "json_invalid":
+            return [FieldProblem(field="", message=f"not valid JSON in UTF-8: {only['msg']}")]
     return [
         FieldProblem(field=problem.field, message=problem.message)
         for problem in errors.list_field_errors(error, model)

@@ -71,7 +71,10 @@ def build_uvicorn_config(app: ASGIApp, **options: Any) -> uvicorn.Config:
 
 @contextmanager
 def trust_connection(scope: Scope, is_admin: bool) -> Iterator[None]:
-    """Answer a request with a valid token. Cancel the work if its client disconnects."""
+    """Mark the connection as authenticated while the block answers its request.
+
+    ``ClientConnection`` then reads the body, and cancels the block if the client disconnects.
+    """
     scope.setdefault("state", {}).update({TASK: asyncio.current_task(), IS_ADMIN: is_admin})
     with suppress(asyncio.CancelledError):  # uvicorn would log a failure
         yield
@@ -97,14 +100,14 @@ def connection_limit() -> int:
 
 
 class ClientConnection(H11Protocol):
-    """One connection of a client."""
+    """uvicorn's HTTP protocol for one connection, with limits on what the client may use."""
 
     # The TCP transport; that of TLS stops working if it is closed twice.
     below_tls: asyncio.Transport | None = None
-    _since = 0.0  # when the server began to wait for the current request
-    _patience: asyncio.TimerHandle | None = None
-    _parts = 0  # header lines and parameters of the current request so far
-    _end = b""  # last bytes received of it
+    _waiting_since = 0.0  # when the server began to wait for the current request
+    _timeout_timer: asyncio.TimerHandle | None = None
+    _head_parts = 0  # header lines and parameters of the current request so far
+    _head_tail = b""  # the last bytes received, because the end of the head may span two reads
 
     @property
     def _tcp(self) -> asyncio.Transport:
@@ -113,47 +116,60 @@ class ClientConnection(H11Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
         transport.max_size = READ_BYTES  # type: ignore[attr-defined]
-        transport.get_extra_info("socket").setsockopt(
-            socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * UNREAD_S
-        )
-        # Or a small body waits 40 ms for an ACK.
-        transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._wait(REQUEST_S)
+        tcp_socket = transport.get_extra_info("socket")
+        tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * UNREAD_S)
+        # Without TCP_NODELAY, a small body waits 40 ms for an ACK.
+        tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self._restart_timeout(REQUEST_S)
         if len(self.connections) > connection_limit():
-            self._make_room()
+            self._close_oldest_connections()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._patience is not None:
-            self._patience.cancel()
+        if self._timeout_timer is not None:
+            self._timeout_timer.cancel()
         super().connection_lost(exc)
-        # Otherwise abandoned work would delay other requests.
+        # Cancel the task that answers the request, or abandoned work would delay other requests.
         if self._has_token() and self.cycle.disconnected:
             self.scope["state"][TASK].cancel()
 
     def data_received(self, data: bytes) -> None:
-        if self.conn.their_state is h11.IDLE and self._has_many_parts(data):
+        """Parse the data, unless the head is too complex or the client may not send a body."""
+        is_reading_head = self.conn.their_state is h11.IDLE
+        if is_reading_head and self._exceeds_head_parts(data):
             self.send_400_response(f"More than {HEAD_PARTS} header lines and query parameters.")
-        elif self.conn.their_state is not h11.SEND_BODY or self._reads_body():
-            super().data_received(data)
-            self.transport.max_size = BODY_BYTES if self._has_token() else READ_BYTES  # type: ignore[attr-defined]
-            if self.conn.their_state is h11.SEND_BODY and not self._reads_body():
-                self.flow.pause_reading()
+            return
+        if self._is_sending_unwanted_body():
+            return
+        super().data_received(data)
+        self.transport.max_size = BODY_BYTES if self._has_token() else READ_BYTES  # type: ignore[attr-defined]
+        if self._is_sending_unwanted_body():
+            self.flow.pause_reading()
 
-    def _reads_body(self) -> bool:
+    def _is_sending_unwanted_body(self) -> bool:
+        return self.conn.their_state is h11.SEND_BODY and not self._may_send_body()
+
+    def _may_send_body(self) -> bool:
         return self._has_token() or is_small_login(self.scope)  # type: ignore[arg-type]
 
-    def _has_many_parts(self, data: bytes) -> bool:
-        head = HEAD_END.split(self._end + data, maxsplit=1)[0]
-        self._parts += head.count(b"\n") + head.count(b"&")
-        self._end = data[-3:]
-        return self._parts > HEAD_PARTS
+    def _exceeds_head_parts(self, data: bytes) -> bool:
+        """Count the header lines and query parameters in ``data``. Return whether the request now
+        has too many.
+        """
+        head = HEAD_END.split(self._head_tail + data, maxsplit=1)[0]
+        self._head_parts += head.count(b"\n") + head.count(b"&")
+        self._head_tail = data[-3:]
+        return self._head_parts > HEAD_PARTS
 
     def _has_token(self) -> bool:
         """Return whether the current request has a valid token."""
         return self.scope is not None and TASK in self.scope.get("state", {})
 
-    def _keeps_its_place(self) -> bool:
-        """Return whether a user's limit counts this connection, or an admin still needs it."""
+    def _is_protected(self) -> bool:
+        """Return whether this connection must not be closed to make room for new ones.
+
+        It is protected while an authenticated request runs, which the user's own limit counts,
+        and while a response to an admin is still being sent.
+        """
         if not self._has_token():
             return False
         state = self.scope["state"]
@@ -162,34 +178,37 @@ class ClientConnection(H11Protocol):
 
     def on_response_complete(self) -> None:
         super().on_response_complete()
-        self._wait(REQUEST_S if self.conn.their_state in (h11.IDLE, h11.DONE) else LINGER_S)
+        has_sent_whole_request = self.conn.their_state in (h11.IDLE, h11.DONE)
+        self._restart_timeout(REQUEST_S if has_sent_whole_request else LINGER_S)
 
     def give_way(self) -> None:
+        """Drop this connection at once, to make room for another."""
         self.connections.discard(self)  # uvicorn would remove it only later
         self._tcp.abort()
 
-    def _make_room(self) -> None:
+    def _close_oldest_connections(self) -> None:
         """Close the oldest tenth of the idle and anonymous connections.
 
         Closing only one each time would be too slow in a flood.
         """
         closable = [
-            each
-            for each in self.connections
-            if isinstance(each, ClientConnection) and not each._keeps_its_place()
+            connection
+            for connection in self.connections
+            if isinstance(connection, ClientConnection) and not connection._is_protected()
         ]
-        closable.sort(key=lambda each: each._since)
-        for each in closable[: len(closable) // 10 + 1]:
-            each.give_way()
+        closable.sort(key=lambda connection: connection._waiting_since)
+        for connection in closable[: len(closable) // 10 + 1]:
+            connection.give_way()
 
-    def _wait(self, limit_s: float) -> None:
-        if self._patience is not None:
-            self._patience.cancel()
-        self._since = self.loop.time()
-        self._parts = 0
-        self._end = b""
-        self._patience = self.loop.call_later(limit_s, self._give_up)
+    def _restart_timeout(self, limit_s: float) -> None:
+        """Give the client ``limit_s`` seconds to send its next request."""
+        if self._timeout_timer is not None:
+            self._timeout_timer.cancel()
+        self._waiting_since = self.loop.time()
+        self._head_parts = 0
+        self._head_tail = b""
+        self._timeout_timer = self.loop.call_later(limit_s, self._close_unless_responding)
 
-    def _give_up(self) -> None:
+    def _close_unless_responding(self) -> None:
         if self.cycle is None or self.cycle.response_complete:
             self.transport.close()  # after sending what is buffered

@@ -35,7 +35,7 @@ from orchestrator.errors import (
 log = logging.getLogger(__name__)
 MEDIA_TYPE = "application/problem+json"
 RETRY_AFTER_S = 2
-NAMED = 20  # bad fields in a sentence
+MAX_NAMED_FIELDS = 20  # bad fields in a sentence
 TITLES = {
     400: "Bad request",
     401: "Not authenticated",
@@ -70,11 +70,13 @@ class HttpError(Exception):
 
 def validation_error(errors: Sequence[FieldProblem]) -> HttpError:
     """Return a 422 error that lists the first MAX_PROBLEMS bad fields."""
-    names = ", ".join(error["field"] or "the body" for error in errors[:NAMED])
-    too_many = len(errors) > MAX_PROBLEMS
-    others = min(len(errors), MAX_PROBLEMS) - NAMED
-    more = f" and {'more than ' * too_many}{others} others" if others > 0 else ""
-    return HttpError(422, "invalid_input", f"not accepted: {names}{more}", errors[:MAX_PROBLEMS])
+    names = ", ".join(error["field"] or "the body" for error in errors[:MAX_NAMED_FIELDS])
+    detail = f"not accepted: {names}"
+    unnamed_count = min(len(errors), MAX_PROBLEMS) - MAX_NAMED_FIELDS
+    if unnamed_count > 0:
+        qualifier = "more than " if len(errors) > MAX_PROBLEMS else ""
+        detail += f" and {qualifier}{unnamed_count} others"
+    return HttpError(422, "invalid_input", detail, errors[:MAX_PROBLEMS])
 
 
 def problem_response(
@@ -100,14 +102,15 @@ def error_responses(*statuses: int) -> dict[int | str, dict[str, object]]:
 
     Adds 401, 403, 429, 500 and 503, and 408 for routes with a large body (413).
     """
+    all_statuses = {401, 403, 429, 500, 503, *statuses}
+    if 413 in statuses:
+        all_statuses.add(408)
     return {
         status: {
             "description": TITLES[status],
             "content": {MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}},
         }
-        for status in sorted(
-            {401, 403, 429, 500, 503, *statuses, *([408] if 413 in statuses else [])}
-        )
+        for status in sorted(all_statuses)
     }
 
 
@@ -131,12 +134,14 @@ ExpectedError = (
 
 
 async def _handle_expected(request: Request, error: ExpectedError) -> JSONResponse:
+    """Answer with a problem response, and leave its code in the scope for the audit log."""
     response = _build_response(request, error)
     request.scope[CODE] = json.loads(bytes(response.body))["code"]
     return response
 
 
 def _build_response(request: Request, error: ExpectedError) -> JSONResponse:
+    """Map an expected error to its HTTP status, code and message."""
     match error:
         case HttpError():
             return problem_response(error.status, error.code, error.detail, error.errors)
@@ -148,21 +153,19 @@ def _build_response(request: Request, error: ExpectedError) -> JSONResponse:
                 headers=error.headers,
             )
         case RequestValidationError():
-            return _build_response(request, validation_error(_bad_parameters(request, error)))
+            return _build_response(
+                request, validation_error(_list_parameter_problems(request, error))
+            )
         case ClientDisconnect():  # the client is gone, and the server did not fail
             return problem_response(
                 400, "refused", "the client disconnected before it had sent the whole body"
             )
         case InvalidSpecError():
-            return _build_response(
-                request,
-                validation_error(
-                    [
-                        FieldProblem(field=each.field, message=each.message)
-                        for each in error.problems
-                    ]
-                ),
-            )
+            problems = [
+                FieldProblem(field=problem.field, message=problem.message)
+                for problem in error.problems
+            ]
+            return _build_response(request, validation_error(problems))
         case BadCursorError():
             return _build_response(
                 request, validation_error([FieldProblem(field="cursor", message=str(error))])
@@ -207,21 +210,27 @@ def _build_response(request: Request, error: ExpectedError) -> JSONResponse:
             )
 
 
-def _bad_parameters(request: Request, error: RequestValidationError) -> list[FieldProblem]:
-    """Return the first problem of each parameter.
+def _list_parameter_problems(request: Request, error: RequestValidationError) -> list[FieldProblem]:
+    """Return the first problem of each bad path, query or header parameter.
 
-    Its description in the route says what is allowed.
+    The message uses the parameter's description in the route, which says what is allowed.
     """
-    taken = request.scope["route"].dependant
-    allowed = {
+    route_inputs = request.scope["route"].dependant
+    descriptions = {
         field.alias: field.field_info.description
-        for field in (*taken.path_params, *taken.query_params, *taken.header_params)
+        for field in (
+            *route_inputs.path_params,
+            *route_inputs.query_params,
+            *route_inputs.header_params,
+        )
     }
-    found: dict[str, str] = {}
+    messages_by_field: dict[str, str] = {}
     for item in error.errors():
-        field = str(item["loc"][1])
-        found.setdefault(field, describe_field_error(item, allowed.get(field)))
-    return [FieldProblem(field=field, message=message) for field, message in found.items()]
+        field = str(item["loc"][1])  # "loc" is like ("query", "limit")
+        messages_by_field.setdefault(field, describe_field_error(item, descriptions.get(field)))
+    return [
+        FieldProblem(field=field, message=message) for field, message in messages_by_field.items()
+    ]
 
 
 async def _handle_unexpected(request: Request, error: Exception) -> JSONResponse:

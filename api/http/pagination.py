@@ -34,4 +34,6 @@ def paginate(
             [FieldProblem(field="cursor", message="must be `next_cursor` from a page of this list")]
         )
     start = int(cursor or 0)
-    return items[start : start + limit], str(start + limit) if start + limit < len(items) else None
+    end = start + limit
+    next_cursor = str(end) if end < len(items) else None
+    return items[start:end], next_cursor

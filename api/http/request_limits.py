@@ -27,13 +27,13 @@ RESERVE = "keepstep.reserve"  # key in a request's scope
 
 
 class ConnectionLimiter:
-    """Counts the connections on which a user is being answered.
+    """Limits how many requests and streams each user has open.
 
-    Idle ones do not count, because they give way to new ones.
+    Idle connections do not count, because they are closed to make room for new ones.
     """
 
     def __init__(self) -> None:
-        self._open: Counter[str] = Counter()
+        self._open_by_user: Counter[str] = Counter()
 
     @contextmanager
     def admit(self, principal: Principal, limit: int) -> Iterator[None]:
@@ -45,24 +45,27 @@ class ConnectionLimiter:
             yield
             return
         user = principal.user
-        if self._open[user] >= limit:
+        if self._open_by_user[user] >= limit:
             remedy = "close some, or ask an admin to raise the setting user_connections"
             raise HttpError(
                 429,
                 "too_many_connections",
                 f"user {user} has {limit} open requests and streams, which is the limit; {remedy}",
             )
-        free = int(connections.connection_limit() * USERS_SHARE) - self._open.total()
-        if self._open[user] >= free:  # so the last ones go to the users who have the fewest
+        free_connections = (
+            int(connections.connection_limit() * USERS_SHARE) - self._open_by_user.total()
+        )
+        # A user may hold only as many as are still free, so the last ones go to light users.
+        if self._open_by_user[user] >= free_connections:
             raise Unavailable(
                 "server: it has too many open requests and streams, "
-                f"and {self._open[user]} of them are yours"
+                f"and {self._open_by_user[user]} of them are yours"
             )
-        self._open[user] += 1
+        self._open_by_user[user] += 1
         try:
             yield
         finally:
-            self._open[user] -= 1
+            self._open_by_user[user] -= 1
 
 
 class MemoryLimiter:
@@ -72,7 +75,7 @@ class MemoryLimiter:
     """
 
     def __init__(self) -> None:
-        self._held: Counter[str] = Counter()
+        self._bytes_by_user: Counter[str] = Counter()
 
     @contextmanager
     def admit(self, principal: Principal) -> Iterator[Callable[[int], None]]:
@@ -82,19 +85,19 @@ class MemoryLimiter:
 
         def reserve(size: int) -> None:
             nonlocal reserved
-            if self._held[user] + size > USER_MEMORY and not principal.is_admin:
+            if self._bytes_by_user[user] + size > USER_MEMORY and not principal.is_admin:
                 problem = (
                     f"the open uploads and downloads of user {user} may hold {USER_MEMORY >> 20} "
                     "MiB of its memory"
                 )
                 raise Unavailable(f"server: {problem}; run fewer at once")
-            self._held[user] += size
+            self._bytes_by_user[user] += size
             reserved += size
 
         try:
             yield reserve
         finally:
-            self._held[user] -= reserved
+            self._bytes_by_user[user] -= reserved
 
 
 def reserve_memory(request: Request, size: int) -> None:
@@ -107,9 +110,10 @@ def reserve_memory(request: Request, size: int) -> None:
 
 
 class RefusalCounter:
-    """Counts refused changes, because each adds an entry to the audit log.
+    """Counts each user's refused changes, because each one adds an entry to the audit log.
 
-    Actions count separately, so a user whose submits are refused can still cancel jobs."""
+    Actions count separately, so a user whose submits are refused can still cancel jobs.
+    """
 
     def __init__(self) -> None:
         self._counts: Counter[tuple[str, str]] = Counter()
@@ -120,7 +124,7 @@ class RefusalCounter:
     def add(self, principal: Principal, action: str) -> None:
         if principal.is_admin:
             return
-        if not self._counts:
+        if not self._counts:  # the first refusal starts a window, and all counts end with it
             asyncio.get_running_loop().call_later(WINDOW_S, self._counts.clear)
         self._counts[principal.user, action] += 1
 

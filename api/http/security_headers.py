@@ -30,10 +30,8 @@ class SecurityHeaders:
         async def with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
                 present = dict(message["headers"])
-                message["headers"] = [
-                    *message["headers"],
-                    *(header for header in _ENCODED if header[0] not in present),
-                ]
+                missing = [(name, value) for name, value in _ENCODED if name not in present]
+                message["headers"] = [*message["headers"], *missing]
             await send(message)
 
         await self._app(scope, receive, with_headers)

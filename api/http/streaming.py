@@ -34,6 +34,8 @@ class GuardedStreamResponse(StreamingResponse):
             async with aclosing(self.body_iterator):
                 await super().stream_response(send)
         except (Unavailable, OSError) as error:
+            # An event stream can finish normally, because it lacks its `end` event. Any other
+            # response stays unfinished, so that the client sees it break off.
             if self.media_type == EVENTS:
                 await send({"type": "http.response.body", "body": b"", "more_body": False})
             else:
@@ -41,14 +43,12 @@ class GuardedStreamResponse(StreamingResponse):
 
 
 def format_sse_event(kind: str, data: object, ident: object = None) -> str:
-    """Format a server-sent event. json.dumps escapes characters that clients may take for line
-    ends, such as U+2028.
+    """Format a server-sent event, with ``ident`` as its id.
+
+    json.dumps escapes characters that clients may take for line ends, such as U+2028.
     """
-    return (
-        f"event: {kind}\n"
-        + ("" if ident is None else f"id: {ident}\n")
-        + f"data: {json.dumps(data)}\n\n"
-    )
+    id_line = "" if ident is None else f"id: {ident}\n"
+    return f"event: {kind}\n{id_line}data: {json.dumps(data)}\n\n"
 
 
 def sse_response(source: AsyncGenerator[bytes]) -> GuardedStreamResponse:

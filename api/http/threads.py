@@ -36,11 +36,11 @@ _FOR_ADMIN = ContextVar("for_admin", default=False)
 @contextmanager
 def use_threads_of(principal: Principal) -> Iterator[None]:
     """Let the block use the threads that each pool reserves for admins, if ``principal`` is one."""
-    before = _FOR_ADMIN.set(principal.is_admin)
+    reset_token = _FOR_ADMIN.set(principal.is_admin)
     try:
         yield
     finally:
-        _FOR_ADMIN.reset(before)
+        _FOR_ADMIN.reset(reset_token)
 
 
 class RequestPool:
@@ -50,13 +50,13 @@ class RequestPool:
     """
 
     def __init__(self, name: str, count: int = THREADS, what: str = "storage") -> None:
-        self._shared = ThreadPoolExecutor(count, f"keepstep-{name}")
-        self._reserved = ThreadPoolExecutor(count, f"keepstep-{name}-admin")
-        self._what = what
+        self._user_threads = ThreadPoolExecutor(count, f"keepstep-{name}")
+        self._admin_threads = ThreadPoolExecutor(count, f"keepstep-{name}-admin")
+        self._component = what
 
     @property
     def _pool(self) -> ThreadPoolExecutor:
-        return self._reserved if _FOR_ADMIN.get() else self._shared
+        return self._admin_threads if _FOR_ADMIN.get() else self._user_threads
 
     async def ask(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
         """Run ``call`` in a thread.
@@ -74,7 +74,7 @@ class RequestPool:
                 )
         except (OSError, ImportError) as error:  # ImportError: the storage driver is not installed
             raise Unavailable(
-                f"{self._what}: {str(error) or f'no answer within {limit_s:g} s'}"
+                f"{self._component}: {str(error) or f'no answer within {limit_s:g} s'}"
             ) from error
 
     async def each(self, items: Generator[T]) -> AsyncGenerator[T]:
@@ -82,9 +82,9 @@ class RequestPool:
 
         A slow consumer blocks no thread. Raises as ``ask``.
         """
-        end = object()
+        exhausted = object()
         try:
-            while (item := await self.ask(next, items, end)) is not end:
+            while (item := await self.ask(next, items, exhausted)) is not exhausted:
                 yield item  # type: ignore[misc]
         finally:
             self._pool.submit(_close, items)
@@ -98,13 +98,13 @@ class RequestPool:
         waiting = asyncio.wrap_future(future)
         try:
             done, _ = await asyncio.wait([waiting], timeout=ANSWER_S)
-            if not done and future.cancel():
+            if not done and future.cancel():  # only a call that has not started can be cancelled
                 raise Unavailable(
                     f"server: it was busy with other requests of this kind for {ANSWER_S:g} s"
                 )
             return await waiting
         finally:
-            # And with it ``future``; asyncio would log an error that nothing retrieves.
+            # This also cancels ``future``. Otherwise asyncio would log an unretrieved error.
             waiting.cancel()
 
     def _run(self, call: Callable[[], T]) -> T:
@@ -129,21 +129,22 @@ class PooledRoute(APIRoute):
 
 
 def _in_threads(endpoint: Callable[..., T]) -> Callable[..., Awaitable[T | Response]]:
-    usual, long = RequestPool(endpoint.__name__), RequestPool(f"{endpoint.__name__}-long", 1)
+    """Wrap a blocking endpoint as an async one that runs in its own thread pools."""
+    default_pool = RequestPool(endpoint.__name__)
+    long_page_pool = RequestPool(f"{endpoint.__name__}-long", count=1)
 
     def call(**arguments: Any) -> T | Response:
-        # Serialize pages here, because FastAPI would do it in the event loop.
         answer = endpoint(**arguments)
-        return (
-            Response(answer.model_dump_json(by_alias=True), media_type="application/json")
-            if isinstance(answer, Page)
-            else answer
-        )
+        # Serialize pages here, because FastAPI would do it in the event loop.
+        if isinstance(answer, Page):
+            return Response(answer.model_dump_json(by_alias=True), media_type="application/json")
+        return answer
 
     @wraps(endpoint)
     async def run(**arguments: Any) -> T | Response:
-        is_long = arguments.get("limit", 0) > PAGE  # such a page takes several times as long
-        return await (long if is_long else usual).run(call, **arguments)
+        is_long_page = arguments.get("limit", 0) > PAGE  # such a page takes several times as long
+        pool = long_page_pool if is_long_page else default_pool
+        return await pool.run(call, **arguments)
 
     return run
 

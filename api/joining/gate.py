@@ -59,19 +59,20 @@ class JoinTokenError(Exception):
 
 
 def read_pin(certificate: Path) -> str:
+    """Return the hash of the certificate's public key, by which a join token knows the server."""
     return compute_pin(x509.load_pem_x509_certificates(certificate.read_bytes())[0])
 
 
 def make_invitation(url: str, token: JoinToken, as_service: bool) -> Invitation:
     """Build the invitation with the `keepstep join` command for ``token``.
 
-    ``as_service``: the server is one, so its nodes should be too.
+    ``as_service``: the server runs as a systemd service, so its nodes should too.
     """
-    command = shlex.join(
-        ["keepstep", "join", url, "--token", token.text, *["--service"] * as_service]
-    )
+    command = ["keepstep", "join", url, "--token", token.text]
+    if as_service:
+        command.append("--service")
     return {
-        "command": command,
+        "command": shlex.join(command),
         "url": url,
         "token": token.text,
         "expires_at": format_utc(token.expires_at),
@@ -119,9 +120,8 @@ class JoinGate:
         ``issuer``: see JoinToken. Raises RefusedError.
         """
         self.require_open()
-        token = JoinToken(self._pin, int(self._control.clock.now() + lifetime_s), issuer).sign(
-            self._server_token
-        )
+        expires_at = int(self._control.clock.now() + lifetime_s)
+        token = JoinToken(self._pin, expires_at, issuer).sign(self._server_token)
         return make_invitation(self._url, token, self._as_service)
 
     async def find_issuer(self, text: str) -> Principal:
@@ -131,11 +131,10 @@ class JoinGate:
             raise JoinTokenError("the join token is wrong")
         if token.expires_at <= self._control.clock.now():
             raise JoinTokenError(f"the join token expired at {format_utc(token.expires_at)}")
-        issuer = (
-            await THREADS.ask(self._control.users.by_token_id, token.issuer)
-            if token.issuer
-            else first_admin(FIRST_ADMIN)
-        )
+        if token.issuer:
+            issuer = await THREADS.ask(self._control.users.by_token_id, token.issuer)
+        else:  # it was created with the server's own token
+            issuer = first_admin(FIRST_ADMIN)
         if issuer is None or not issuer.is_admin:
             raise JoinTokenError(
                 "the join token has ended with the rights of the admin who created it"
@@ -146,7 +145,8 @@ class JoinGate:
         """Return what a joining machine needs for its checks. Raises Unavailable."""
         head = (await THREADS.ask(self._running_cluster)).address
         versions = await THREADS.ask(admission.local_versions)
-        ports = self._probe_ports.open(split_address(head)[0])
+        head_host, _ = split_address(head)
+        ports = self._probe_ports.open(head_host)
         return messages.ServerFacts(
             versions=versions,
             head=head,
@@ -156,44 +156,50 @@ class JoinGate:
         )
 
     def respond(self, challenge: messages.StorageChallenge) -> messages.StorageResponse:
+        """Answer a machine's challenge, which tests whether both see the same storage."""
         return messages.StorageResponse(
             problem=storage_proof.respond(self._settings.storage, challenge.nonce)
         )
 
     def decide(
-        self, asked: messages.JoinRequest, caller: str, issuer: Principal
+        self, request: messages.JoinRequest, caller: str, issuer: Principal
     ) -> messages.JoinVerdict:
-        """Run the server's checks, and record the outcome.
+        """Decide whether a machine may join: run the server's checks, and audit the outcome.
 
+        The verdict has Ray's token only if all checks have passed, on both sides.
         ``caller``: the address from which the request came. Raises Unavailable.
         """
         cluster = self._running_cluster()
         nodes = [view.record.seen for view in self._control.nodes.nodes()]
         findings = [
-            run_check("ports", _check_way_back, asked, caller),
-            run_check("name", _check_is_new, asked, nodes),
+            run_check("ports", _check_server_reaches_machine, request, caller),
+            run_check("name", _check_is_new, request, nodes),
         ]
-        if not asked.failed_checks:
+        if not request.failed_checks:  # only then has the machine left a pledge in the storage
             findings.append(
                 run_check(
-                    "storage", storage_proof.check_pledge, self._settings.storage, asked.pledge
+                    "storage", storage_proof.check_pledge, self._settings.storage, request.pledge
                 )
             )
         problems = [finding for finding in findings if not finding.ok]
-        failed = sorted({*asked.failed_checks, *(finding.name for finding in problems)})
+        failed_checks = sorted({*request.failed_checks, *(finding.name for finding in problems)})
         entry = AuditRecord(
             self._control.clock.now(),
             issuer.user,
             "NodeJoin",
-            asked.name,
-            detail=f"failed checks: {', '.join(failed)}" if failed else "passed all checks",
+            request.name,
+            detail=f"failed checks: {', '.join(failed_checks)}"
+            if failed_checks
+            else "passed all checks",
             address=caller,
             token=issuer.token_id or "",
-            status=409 if failed else 200,
+            status=409 if failed_checks else 200,
         )
         self._control.store.audit.add(entry)
         sentences = [f"{finding.name}: {finding.sentence}" for finding in problems]
-        return messages.JoinVerdict(problems=sentences, ray_token=None if failed else cluster.token)
+        return messages.JoinVerdict(
+            problems=sentences, ray_token=None if failed_checks else cluster.token
+        )
 
     def _running_cluster(self) -> ClusterRecord:
         cluster = self._find_cluster()
@@ -212,31 +218,32 @@ def get_join_gate(request: Request) -> JoinGate:
     return cast(JoinGate, request.app.state.join_gate)
 
 
-def _check_way_back(asked: messages.JoinRequest, caller: str) -> str:
-    if asked.address != caller:
+def _check_server_reaches_machine(request: messages.JoinRequest, caller: str) -> str:
+    if request.address != caller:
         remedy = (
             "connect both to one network or VPN without NAT, "
             "and name this machine's address there with --address"
         )
         raise AdmissionError(
-            f"this machine has the address {asked.address}, but the server sees it as {caller}",
+            f"this machine has the address {request.address}, but the server sees it as {caller}",
             remedy,
         )
-    return admission.check_ports(caller, asked.ports, "the server")
+    return admission.check_ports(caller, request.ports, "the server")
 
 
-def _check_is_new(asked: messages.JoinRequest, nodes: Sequence[Node]) -> str:
-    living = [node for node in nodes if node.state is NodeState.READY]
-    twin = next((node for node in living if node.address == asked.address), None)
-    if twin:
+def _check_is_new(request: messages.JoinRequest, nodes: Sequence[Node]) -> str:
+    """Check that no ready node has the joining machine's address or name."""
+    ready_nodes = [node for node in nodes if node.state is NodeState.READY]
+    same_address = next((node for node in ready_nodes if node.address == request.address), None)
+    if same_address:
         raise AdmissionError(
-            f"this machine is in the cluster already, as node {twin.name}",
+            f"this machine is in the cluster already, as node {same_address.name}",
             "stop its `keepstep join` first",
         )
-    namesake = next((node for node in living if node.name == asked.name), None)
-    if namesake:
+    same_name = next((node for node in ready_nodes if node.name == request.name), None)
+    if same_name:
         raise AdmissionError(
-            f"the machine at {namesake.address} already has the name {asked.name}",
+            f"the machine at {same_name.address} already has the name {request.name}",
             "choose another with --name",
         )
     return "the name is free"
@@ -251,16 +258,17 @@ class _ProbePorts:
     def __init__(self) -> None:
         self._listeners = ExitStack()
         self._ports: list[int] = []
-        self._closing: asyncio.TimerHandle | None = None
+        self._close_timer: asyncio.TimerHandle | None = None
 
     def open(self, host: str) -> list[int]:
-        if self._closing is None:
+        """Return the ports, and keep them open for another ``PROBE_PORTS_S``."""
+        if self._close_timer is None:
             self._ports = self._listeners.enter_context(admission.listen_on_test_ports(host))
         else:
-            self._closing.cancel()
-        self._closing = asyncio.get_running_loop().call_later(PROBE_PORTS_S, self._close)
+            self._close_timer.cancel()
+        self._close_timer = asyncio.get_running_loop().call_later(PROBE_PORTS_S, self._close)
         return self._ports
 
     def _close(self) -> None:
         self._listeners.close()
-        self._closing = None
+        self._close_timer = None

@@ -23,32 +23,33 @@ from workers.system.ray_tls import list_local_hosts
 
 
 def request_membership(url: str, token: str, machine: MachineOptions) -> StoredMembership:
-    """Return this machine's membership.
+    """Run the checks for joining, ask the server to admit this machine, and return the result.
 
     Raises SettingsError with a line for each failed check, and as ``PinnedServer``.
     """
     server = PinnedServer(url, token)
     sent_at = time.time()
     facts = server.ask(messages.FACTS, None, messages.ServerFacts)
-    clock = run_check("clock", admission.check_clock, sent_at, facts.time, time.time())
-    if split_address(facts.head)[0] in list_local_hosts():
+    clock_finding = run_check("clock", admission.check_clock, sent_at, facts.time, time.time())
+    head_host, _ = split_address(facts.head)
+    if head_host in list_local_hosts():
         raise SettingsError(
             "this machine runs the server, so it is in the cluster already; "
             "run this line on the other machines"
         )
 
-    failed = [
-        finding for finding in (*_check_machine(server, facts, machine), clock) if not finding.ok
-    ]
-    # Stored, because a cloud may rename the host with each new address.
+    findings = [*_check_machine(server, facts, machine), clock_finding]
+    failed = [finding for finding in findings if not finding.ok]
+    # The membership stores the name, because a cloud may rename the host with each new address.
     name = machine.name or machine_name()
     try:
         address = _find_own_address(facts.head, machine.address)
+        # The pledge proves to the server that this machine can write in the storage.
         pledging = nullcontext("") if failed else storage_proof.leave_pledge(facts.storage)
         with admission.listen_on_test_ports(address) as ports, pledging as pledge:
-            checks = [finding.name for finding in failed]
+            failed_names = [finding.name for finding in failed]
             request = messages.JoinRequest(
-                name=name, address=address, ports=ports, failed_checks=checks, pledge=pledge
+                name=name, address=address, ports=ports, failed_checks=failed_names, pledge=pledge
             )
             verdict = server.ask(messages.JOIN, request, messages.JoinVerdict, source=address)
     except AdmissionError as problem:
@@ -90,23 +91,22 @@ def _check_machine(
     ]
 
 
-def _find_own_address(head: str, chosen: str | None) -> str:
+def _find_own_address(head: str, given_address: str | None) -> str:
     """Return the address from which this machine reaches the head.
 
-    That sends no packet. Raises AdmissionError.
+    Connecting a UDP socket finds the route, but sends no packet. Raises AdmissionError.
     """
     host, port = split_address(head)
     try:
         with socket.socket(
             socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM
         ) as probe:
-            probe.bind((chosen or "", 0))
+            probe.bind((given_address or "", 0))
             probe.connect((host, port))
             return str(probe.getsockname()[0])
     except OSError as error:
-        problem = (
-            f"this machine cannot reach {host} from {chosen or 'any address'} ({error.strerror})"
-        )
+        source = given_address or "any address"
+        problem = f"this machine cannot reach {host} from {source} ({error.strerror})"
         raise AdmissionError(
             problem, "name its address in the server's network with --address"
         ) from None

@@ -24,6 +24,8 @@ Answer = TypeVar("Answer", bound=BaseModel)
 
 
 class _PinnedConnection(HTTPSConnection):
+    """An HTTPS connection that trusts only the public key whose hash is ``pin``."""
+
     def __init__(self, host: str, port: int, pin: str, source: str | None) -> None:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
@@ -51,9 +53,9 @@ class _PinnedConnection(HTTPSConnection):
 
 
 class PinnedServer:
-    """The server of a join line.
+    """Sends requests to the server that a `keepstep join URL --token TOKEN` command names.
 
-    Raises BadInput, which repeats neither argument, because they may have been swapped.
+    Raises BadInput. Its text repeats neither argument, because the user may have swapped them.
     """
 
     def __init__(self, url: str, token: str) -> None:
@@ -103,7 +105,7 @@ class PinnedServer:
             )
             raise ServerDown(
                 f"this machine cannot connect to {place} ({error.strerror or error}); {remedy}",
-                False,
+                nothing_listens=False,
             ) from None
 
 

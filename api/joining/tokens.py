@@ -18,7 +18,9 @@ from workers.system.ray_token import derive_key
 
 LIFETIME_S = 24 * 3600
 GET_A_NEW_LINE = "run `keepstep node add` on the server, and copy the whole line"
-_FORM = re.compile(r"ksjoin_([0-9a-f]{64})_([0-9]{1,12})_([\w-]{0,64})_([0-9a-f]{32})", re.ASCII)
+_TOKEN_PATTERN = re.compile(
+    r"ksjoin_([0-9a-f]{64})_([0-9]{1,12})_([\w-]{0,64})_([0-9a-f]{32})", re.ASCII
+)
 
 
 @dataclass(frozen=True)
@@ -48,8 +50,11 @@ class JoinToken:
 
 def parse_token(text: str) -> JoinToken | None:
     """Parse a join token; None unless the text has the form of a whole one."""
-    match = _FORM.fullmatch(text.strip())
-    return JoinToken(match[1], int(match[2]), match[3], match[4]) if match else None
+    match = _TOKEN_PATTERN.fullmatch(text.strip())
+    if not match:
+        return None
+    pin, expires_at, issuer, signature = match.groups()
+    return JoinToken(pin, int(expires_at), issuer, signature)
 
 
 def compute_pin(certificate: x509.Certificate) -> str:

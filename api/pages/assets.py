@@ -32,6 +32,6 @@ async def asset(request: Request, name: str, version: str = "") -> Response:
     if name not in FILES:
         raise HttpError(404, "no_such_route", "there is no such file")
     # During an upgrade, the page may come from a replica with other files.
-    current = version == FILES[name].version
-    caching = "public, max-age=31536000, immutable" if current else "no-store"
+    is_current_version = version == FILES[name].version
+    caching = "public, max-age=31536000, immutable" if is_current_version else "no-store"
     return FILES[name].response(request, {"Cache-Control": caching})

@@ -29,18 +29,23 @@ def install_error_pages(app: FastAPI) -> None:
 async def _render_error(
     handler: Callable[[Request, Exception], Awaitable[Response]], request: Request, error: Exception
 ) -> Response:
-    answer = await handler(request, error)
+    """Let the REST API's ``handler`` answer, and turn its answer into a page for a browser."""
+    json_response = await handler(request, error)
     if not auth.wants_page(request):
-        return answer
-    problem: Problem = json.loads(bytes(answer.body))
+        return json_response
+    problem: Problem = json.loads(bytes(json_response.body))
     reload_s = RELOAD_S if problem["status"] == 503 and request.method == "GET" else None
     detail = DETAILS.get(problem["code"], problem["detail"])
-    shown = render_page(
+    page = render_page(
         request, "error.html", problem["status"], problem=problem, detail=detail, reload_s=reload_s
     )
-    shown.headers.update(
-        {name: value for name, value in answer.headers.items() if not name.startswith("content-")}
+    page.headers.update(
+        {
+            name: value
+            for name, value in json_response.headers.items()
+            if not name.startswith("content-")
+        }
     )
     # The answer to an unexpected error bypasses all middleware.
-    shown.headers.update(security_headers.HEADERS)
-    return shown
+    page.headers.update(security_headers.HEADERS)
+    return page

@@ -25,7 +25,8 @@ def count(value: float | None) -> str:
 
 def plural(value: int, noun: str) -> str:
     """Return a count with its noun: 1 node, 2 nodes."""
-    return f"{count(value)} {noun}{'s' * (value != 1)}"
+    suffix = "" if value == 1 else "s"
+    return f"{count(value)} {noun}{suffix}"
 
 
 def number(value: float | None) -> str:
@@ -71,15 +72,15 @@ def when(at: float | None, now: float, seconds: bool = False) -> str:
     if at is None:
         return ""
     time = to_local_time(at)
-    days = (time.date() - to_local_time(now).date()).days
+    days_ahead = (time.date() - to_local_time(now).date()).days
     clock = f"{time:%H:%M:%S}" if seconds else f"{time:%H:%M}"
-    if days == 0:
+    if days_ahead == 0:
         return clock
-    if 0 < days < 7:
+    if 0 < days_ahead < 7:
         return f"{time:%a} {clock}"
-    return (
-        f"{time:%b} {time.day} {clock}" if abs(days) < 180 else f"{time:%b} {time.day}, {time.year}"
-    )
+    if abs(days_ahead) < 180:
+        return f"{time:%b} {time.day} {clock}"
+    return f"{time:%b} {time.day}, {time.year}"
 
 
 def ago(at: float | None, now: float) -> str:

@@ -17,7 +17,7 @@ from orchestrator.core.spec.errors import InvalidSpecError, list_field_errors
 
 MAX_FIELDS = 200
 _ESCAPES = re.compile(rb"(?:%[0-9A-Fa-f]{2})++")
-FILE = "keepstep.file"  # key in the scope of a request
+UPLOADED_FILE_KEY = "keepstep.file"  # key in the scope of a request
 
 
 async def read_form_fields(request: Request) -> dict[str, str]:
@@ -27,11 +27,9 @@ async def read_form_fields(request: Request) -> dict[str, str]:
     """
     data = await body.read_body(request)
     try:
-        return (
-            _parse_form(data)
-            if len(data) < body.LARGE
-            else await threads.BODIES.ask(_parse_form, data)
-        )
+        if len(data) < body.LARGE_BODY_BYTES:
+            return _parse_form(data)
+        return await threads.BODIES.ask(_parse_form, data)
     except ValueError as error:
         raise HttpError(
             400, "refused", f"a form must be URL-encoded and have at most {MAX_FIELDS} fields"
@@ -46,15 +44,18 @@ def _parse_form(data: bytearray) -> dict[str, str]:
 
 
 def _unquote(text: str) -> str:
-    """Like ``unquote_plus``, which needs 160 bytes for each percent sign in Python 3.11."""
+    """Decode URL-encoded text.
+
+    This replaces ``unquote_plus``, which in Python 3.11 needs 160 bytes for each percent sign.
+    """
     quoted = text.replace("+", " ").encode()
     plain = bytearray()
-    end = 0
-    for found in _ESCAPES.finditer(quoted):
-        plain += quoted[end : found.start()]
-        plain += bytes.fromhex(found[0].replace(b"%", b"").decode())
-        end = found.end()
-    return (plain + quoted[end:]).decode(errors="replace")
+    copied_up_to = 0
+    for escapes in _ESCAPES.finditer(quoted):
+        plain += quoted[copied_up_to : escapes.start()]
+        plain += bytes.fromhex(escapes[0].replace(b"%", b"").decode())
+        copied_up_to = escapes.end()
+    return (plain + quoted[copied_up_to:]).decode(errors="replace")
 
 
 async def _read_multipart_fields(request: Request) -> dict[str, str]:
@@ -63,9 +64,8 @@ async def _read_multipart_fields(request: Request) -> dict[str, str]:
     Raises like ``read_form_fields``.
     """
     parts = await body.read_form(request, max_files=1)
-    request.scope[FILE] = next(
-        (part.file for part in parts.values() if not isinstance(part, str) and part.filename), None
-    )
+    files = [part.file for part in parts.values() if not isinstance(part, str) and part.filename]
+    request.scope[UPLOADED_FILE_KEY] = files[0] if files else None
     return {name: part for name, part in parts.items() if isinstance(part, str)}
 
 
@@ -74,7 +74,7 @@ def get_uploaded_file(request: Request) -> IO[bytes] | None:
 
     It has no name on disk, so it disappears with the request.
     """
-    return request.scope.get(FILE)
+    return request.scope.get(UPLOADED_FILE_KEY)
 
 
 def validate_form(model: type[body.Model], fields: Mapping[str, str]) -> body.Model:
@@ -97,12 +97,12 @@ async def read_checked_form(request: Request) -> dict[str, str]:
     """
     if request.method == "GET":
         return {}
-    multipart = body.media_type(request) == body.MULTIPART
-    fields = await (_read_multipart_fields if multipart else read_form_fields)(request)
-    if not hmac.compare_digest(
-        fields.pop("csrf", "").encode(errors="replace"),
-        sessions.get_csrf_value(request.scope).encode(),
-    ):
+    if body.media_type(request) == body.MULTIPART:
+        fields = await _read_multipart_fields(request)
+    else:
+        fields = await read_form_fields(request)
+    sent_csrf = fields.pop("csrf", "").encode(errors="replace")
+    if not hmac.compare_digest(sent_csrf, sessions.get_csrf_value(request.scope).encode()):
         raise HttpError(
             403,
             "form_expired",

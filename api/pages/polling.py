@@ -34,8 +34,9 @@ PollCacheKey = tuple[Principal, tzinfo, str, bytes]  # who asks, in which time z
 
 
 def max_age_s(costs_s: Iterable[float]) -> float:
-    """Return how long to reuse answers, given the CPU time that it takes to render each watched
-    page.
+    """Return how long to reuse answers, so that rendering uses about ``CPU_SHARE`` of a core.
+
+    ``costs_s``: the CPU time that it takes to render each watched page.
     """
     return min(max(sum(costs_s) / CPU_SHARE, MIN_AGE_S), MAX_AGE_S)
 
@@ -58,9 +59,10 @@ class PollCache:
         self._app = app
         self._clock = clock
         self._pages: dict[PollCacheKey, WatchedPage] = {}  # least recently polled first
-        self._rendering = 0
+        self._renders_in_progress = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        # Cache only pages that need a login.
         if (
             scope.get("method") != "GET"
             or scope["path"] in auth.OPEN
@@ -76,42 +78,46 @@ class PollCache:
             return
         page = self._watch(key)
         async with page.lock:
-            if page.content is None or page.polled_at - page.rendered_at > max_age_s(
-                each.cost_s for each in self._pages.values()
-            ):
+            if page.content is None or self._is_stale(page):
                 await self._refresh(page, scope, receive, send)
-        if page.content is not None:
-            await page.content.response(request, {RENDERED: str(page.rendered_at)})(
-                scope, receive, send
-            )
+        if page.content is not None:  # otherwise ``_refresh`` has already sent another answer
+            response = page.content.response(request, {RENDERED: str(page.rendered_at)})
+            await response(scope, receive, send)
+
+    def _is_stale(self, page: WatchedPage) -> bool:
+        age_s = page.polled_at - page.rendered_at
+        return age_s > max_age_s(watched.cost_s for watched in self._pages.values())
 
     def _watch(self, key: PollCacheKey) -> WatchedPage:
         """Return the entry for ``key``, and forget pages that are no longer open."""
-        page = self._pages[key] = self._pages.pop(key, WatchedPage())
+        page = self._pages.pop(key, WatchedPage())
+        self._pages[key] = page  # it moves to the end, as the most recently polled
         page.polled_at = self._clock.now()
-        while (
-            self._pages[oldest := next(iter(self._pages))].polled_at < page.polled_at - WATCHED_S
-            or len(self._pages) > MAX_PAGES
-        ):
-            del self._pages[oldest]
-        return page
+        while True:
+            oldest_key = next(iter(self._pages))
+            is_closed = self._pages[oldest_key].polled_at < page.polled_at - WATCHED_S
+            if not is_closed and len(self._pages) <= MAX_PAGES:
+                return page
+            del self._pages[oldest_key]
 
     async def _refresh(self, page: WatchedPage, scope: Scope, receive: Receive, send: Send) -> None:
+        """Render the page again, and update the estimate of its CPU cost."""
         began_at = self._clock.now()
         began_cpu_s = time.process_time()
-        self._rendering += 1
-        concurrent = self._rendering
+        self._renders_in_progress += 1
+        renders_at_start = self._renders_in_progress
         try:
             page.content = await self._render(scope, receive, send)
             # The clock counts all threads. So split its time among concurrent pages, and let no
             # single measurement raise the cost much.
-            cost_s = (time.process_time() - began_cpu_s) / max(concurrent, self._rendering)
-            page.rendered_at, page.cost_s = (
-                began_at,
-                min(cost_s, 1.5 * page.cost_s or MIN_AGE_S * CPU_SHARE),
+            cost_s = (time.process_time() - began_cpu_s) / max(
+                renders_at_start, self._renders_in_progress
             )
+            max_cost_s = 1.5 * page.cost_s if page.cost_s else MIN_AGE_S * CPU_SHARE
+            page.cost_s = min(cost_s, max_cost_s)
+            page.rendered_at = began_at
         finally:
-            self._rendering -= 1
+            self._renders_in_progress -= 1
 
     async def _render(self, scope: Scope, receive: Receive, send: Send) -> CompressedContent | None:
         """Return the page.
@@ -125,9 +131,8 @@ class PollCache:
         async def collect(message: Message) -> None:
             nonlocal is_page
             if message["type"] == "http.response.start":
-                is_page = message["status"] == 200 and Headers(scope=message).get(
-                    "content-type", ""
-                ).startswith("text/html")
+                content_type = Headers(scope=message).get("content-type", "")
+                is_page = message["status"] == 200 and content_type.startswith("text/html")
             if is_page:
                 html.extend(message.get("body", b""))
             else:

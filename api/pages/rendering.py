@@ -47,7 +47,7 @@ def compile_templates() -> None:
 def is_poll(request: Request) -> bool:
     """Return whether the request is a poll by the page's script.
 
-    It uses only the title and the elements with ``data-live``.
+    The script uses only the title and the elements with ``data-live``.
     """
     return POLL in request.headers
 
@@ -60,7 +60,7 @@ def render_page(
     Besides ``values`` it sees ``request``, ``now``, ``polled``, ``csrf``, ``user`` and ``may``.
     """
     polled = is_poll(request)
-    # All sessions of a principal share the answer to a poll.
+    # All sessions of a principal share the answer to a poll, so it must have no CSRF value.
     csrf = "" if polled else sessions.get_csrf_value(request.scope)
     common = {
         "request": request,
@@ -73,9 +73,8 @@ def render_page(
     common["may"] = lambda permission, project=None: (
         principal is not None and principal.may(Permission[permission], project)
     )
-    return HTMLResponse(
-        TEMPLATES.get_template(template).render(common | values).encode(errors="replace"), status
-    )
+    html = TEMPLATES.get_template(template).render(common | values)
+    return HTMLResponse(html.encode(errors="replace"), status)
 
 
 def redirect(path: str) -> RedirectResponse:

@@ -13,7 +13,7 @@ from markupsafe import Markup
 
 from api.http import threads
 from api.http.errors import error_responses
-from api.pages.charts.lines import FEW, ChartAxis, ChartPoint, ChartSeries, LineChart
+from api.pages.charts.lines import MAX_MARKED_POINTS, ChartAxis, ChartPoint, ChartSeries, LineChart
 from api.pages.rendering import TEMPLATES
 from api.rest.dependencies import JobRefParam, ServerContext
 from api.rest.routes.reports import MemberLimitParam
@@ -59,30 +59,32 @@ def sort_members(report: schemas.Report, column: int | None, descending: bool) -
     table = report["tables"][0]
     rows = [*zip(members, table["rows"], strict=True)]
     if column is not None and column < len(table["columns"]):
-
-        def value(row: tuple[dict[str, Any], list[str]]) -> tuple[float, str]:
-            member, cells = row
-            exact = {
-                0: member["number"],
-                len(cells) - 1: member["cost"],
-                len(cells) - 3: member["step"],
-            }.get(column, cells[column])
-            try:
-                return (
-                    (number, "")
-                    if math.isfinite(number := float(str(exact).replace(",", "")))
-                    else (math.inf, cells[column])
-                )
-            except ValueError:
-                return math.inf, cells[column]
-
-        rows = sorted(
-            sorted(rows, key=value, reverse=descending), key=lambda row: row[1][column] == "-"
-        )
+        rows.sort(key=lambda row: _build_sort_key(row, column), reverse=descending)
+        filled_rows = [(member, cells) for member, cells in rows if cells[column] != "-"]
+        empty_rows = [(member, cells) for member, cells in rows if cells[column] == "-"]
+        rows = filled_rows + empty_rows
     return [(member["job_id"], cells) for member, cells in rows]
 
 
+def _build_sort_key(row: tuple[dict[str, Any], list[str]], column: int) -> tuple[float, str]:
+    """Return a key that sorts one cell of a sweep's table: numbers by value, then text."""
+    member, cells = row
+    # For these columns, the member has the value itself, which the cell only formats.
+    raw_values_by_column = {
+        0: member["number"],
+        len(cells) - 1: member["cost"],
+        len(cells) - 3: member["step"],
+    }
+    value = raw_values_by_column.get(column, cells[column])
+    try:
+        number = float(str(value).replace(",", ""))
+    except ValueError:
+        return math.inf, cells[column]
+    return (number, "") if math.isfinite(number) else (math.inf, cells[column])
+
+
 def _build_chart(chart: schemas.Chart) -> LineChart:
+    """Convert a chart of a report to a ``LineChart``, with axes that suit what it shows."""
     series = [
         ChartSeries(
             line["name"], [ChartPoint(*point) for point in line["points"]], guide=line["guide"]
@@ -90,15 +92,13 @@ def _build_chart(chart: schemas.Chart) -> LineChart:
         for line in chart["lines"]
     ]
     xs = sorted({point.x for each in series for point in each.points})
-    has_sizes = chart["x"] == "nodes" and len(xs) <= FEW
-    y = (
-        ChartAxis(chart["y"], from_zero=True)
-        if has_sizes or chart["y"] == "milliseconds"
-        else ChartAxis(chart["y"], log=None)
-    )
-    return LineChart(
-        chart["title"], ChartAxis(chart["x"], ticks=xs if has_sizes else ()), y, series
-    )
+    compares_node_counts = chart["x"] == "nodes" and len(xs) <= MAX_MARKED_POINTS
+    x_axis = ChartAxis(chart["x"], ticks=xs if compares_node_counts else ())
+    if compares_node_counts or chart["y"] == "milliseconds":
+        y_axis = ChartAxis(chart["y"], from_zero=True)
+    else:
+        y_axis = ChartAxis(chart["y"], log=None)  # logarithmic if a peak calls for it
+    return LineChart(chart["title"], x_axis, y_axis, series)
 
 
 # Part of the REST API. It is here because it needs the templates.
@@ -124,11 +124,10 @@ router = APIRouter(
 def report_page(here: ServerContext, ref: JobRefParam, limit: MemberLimitParam = 100) -> Response:
     """The page has no script and no link to the server, so you can send it on."""
     job = here.service.job(ref)
-    page = render_standalone_report(
-        here.reports.report(job, limit), job.ended_at or here.clock.now()
-    ).encode(errors="replace")
+    report = here.reports.report(job, limit)
+    page = render_standalone_report(report, at=job.ended_at or here.clock.now())
     return Response(
-        page,
+        page.encode(errors="replace"),
         media_type="text/html",
         headers={"Content-Disposition": f'attachment; filename="{job.id}.html"'},
     )

@@ -12,19 +12,21 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 COOKIE = "keepstep_zone"
 # The zone's name, and its minutes ahead of UTC now.
-_VALUE = re.compile(r"([\w/+-]{1,64}):(-?[0-9]{1,3})", re.ASCII)
+_COOKIE_PATTERN = re.compile(r"([\w/+-]{1,64}):(-?[0-9]{1,3})", re.ASCII)
 ZONE: ContextVar[tzinfo] = ContextVar("zone", default=UTC)  # of the current request
 
 
 def parse_zone_cookie(cookie: str) -> tzinfo:
-    found = _VALUE.fullmatch(cookie)
-    if not found:
+    """Return the zone of a cookie such as "Europe/Berlin:60"; UTC if it is malformed."""
+    match = _COOKIE_PATTERN.fullmatch(cookie)
+    if not match:
         return UTC
+    zone_name, offset_minutes = match.groups()
     try:
-        return ZoneInfo(found[1])
+        return ZoneInfo(zone_name)
     except (KeyError, ValueError, OSError):
         # Browsers use old names that many systems no longer know.
-        return timezone(timedelta(minutes=int(found[2])))
+        return timezone(timedelta(minutes=int(offset_minutes)))
 
 
 class TimeZoneMiddleware:

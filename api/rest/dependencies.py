@@ -17,9 +17,9 @@ from orchestrator.use_cases import ServerHealth, UseCases
 
 # Async, because FastAPI runs other dependencies in a thread.
 async def _use_cases(request: Request) -> UseCases:
-    return cast(ControlPlane, request.app.state.control).use_cases(
-        auth.get_principal(request.scope)
-    )
+    """Return the server's operations, with the rights of whoever sent the request."""
+    control = cast(ControlPlane, request.app.state.control)
+    return control.use_cases(auth.get_principal(request.scope))
 
 
 async def _status(request: Request) -> ServerHealth:
@@ -55,10 +55,12 @@ CursorParam = Annotated[
 
 async def refuse_unknown_params(request: Request) -> None:
     """Refuse unknown query parameters, so that a misspelled one is not silently ignored."""
-    known = [field.alias for field in request.scope["route"].dependant.query_params]
-    message = f"unknown parameter; known here: {', '.join(known) or 'none'}"
-    unknown = list(
-        islice((name for name in request.query_params if name not in known), MAX_PROBLEMS + 1)
+    known_names = [field.alias for field in request.scope["route"].dependant.query_params]
+    message = f"unknown parameter; known here: {', '.join(known_names) or 'none'}"
+    unknown_names = list(
+        islice((name for name in request.query_params if name not in known_names), MAX_PROBLEMS + 1)
     )
-    if unknown:
-        raise validation_error([FieldProblem(field=name, message=message) for name in unknown])
+    if unknown_names:
+        raise validation_error(
+            [FieldProblem(field=name, message=message) for name in unknown_names]
+        )

@@ -78,12 +78,14 @@ def install_docs(app: FastAPI) -> None:
         return HTMLResponse(PAGE, headers=HEADERS)
 
     app.include_router(router)
-    # Swagger UI.
+    # The package fastapi_offline ships the files of Swagger UI.
     app.mount("/docs", StaticFiles(directory=str(files("fastapi_offline") / "static")))
 
 
 def build_openapi(app: FastAPI) -> dict[str, Any]:
-    """Return FastAPI's description, plus the token and the models of bodies that routes read
+    """Return the OpenAPI document of ``app``.
+
+    This adds what FastAPI cannot see: the token, and the models of bodies that routes read
     themselves.
     """
     schema = apply_public_names(
@@ -110,7 +112,7 @@ def build_openapi(app: FastAPI) -> dict[str, Any]:
     components["schemas"].update(definitions["$defs"])
     for name, example in examples.BODIES.items():
         components["schemas"][name]["examples"] = [example]
-    # Their hidden fields are valid, so clients that check against the schema must allow them.
+    # These models accept fields that the schema hides, so it must not forbid extra ones.
     for name in ("JobSpec", "Success"):
         del components["schemas"][name]["additionalProperties"]
     describe_fields(components["schemas"])

@@ -19,16 +19,18 @@ POLL_S = 0.5
 PAGE = 200
 
 
-async def stream_job_events(here: UseCases, job_id: str, since: int) -> AsyncGenerator[bytes]:
+async def stream_job_events(use_cases: UseCases, job_id: str, since: int) -> AsyncGenerator[bytes]:
     """Yield the job's events after the id ``since`` as server-sent events, then ``end`` with the
     job's state.
     """
     sent_at = time.monotonic()
     while True:
-        job, since, news = await threads.STREAMS.run(_read_new_events, here, job_id, since)
-        if news:
+        job, since, new_events = await threads.STREAMS.run(
+            _read_new_events, use_cases, job_id, since
+        )
+        if new_events:
             sent_at = time.monotonic()
-            yield news
+            yield new_events
         elif job.state.final:
             end = {
                 "id": job.id,
@@ -46,10 +48,12 @@ async def stream_job_events(here: UseCases, job_id: str, since: int) -> AsyncGen
             await asyncio.sleep(POLL_S)
 
 
-def _read_new_events(here: UseCases, job_id: str, since: int) -> tuple[Job, int, bytes]:
+def _read_new_events(use_cases: UseCases, job_id: str, since: int) -> tuple[Job, int, bytes]:
     """Return the job, the id of the last new event, and the new events as they are sent."""
-    # Before its events: if it is final now, the list below is complete.
-    job = here.service.job(job_id)
-    answers = [serialize_event(each) for each in here.queries.events_after(job_id, since, PAGE)]
-    text = "".join(format_sse_event("event", each, each["id"]) for each in answers)
-    return job, max((each["id"] or since for each in answers), default=since), text.encode()
+    # Read the job before its events: if it has ended by now, no later event can be missed.
+    job = use_cases.service.job(job_id)
+    events = [
+        serialize_event(event) for event in use_cases.queries.events_after(job_id, since, PAGE)
+    ]
+    text = "".join(format_sse_event("event", event, event["id"]) for event in events)
+    return job, max((event["id"] or since for event in events), default=since), text.encode()

@@ -49,9 +49,9 @@ LARGEST_BLOCK = 4 * LONGEST_LINE
 SEND_BYTES = 256 * 1024  # lines are joined to about this size, because every send is expensive
 TAIL_BYTES = 4 * 1024**2  # per rank
 TAIL_GENERATIONS = 100  # how many generations a tail may span
-SKIPPED = "[keepstep] older output of this rank was deleted to free disk space\n"
-PLACE = r"\d{1,6}=[A-Za-z0-9]{1,32}\.\d{1,18}"
-CURSOR = re.compile(rf"a(\d{{1,9}})\.g(\d{{1,9}}):((?:{PLACE}(?:,{PLACE})*)?)")
+SKIPPED_NOTE = "[keepstep] older output of this rank was deleted to free disk space\n"
+RANK_POSITION = r"\d{1,6}=[A-Za-z0-9]{1,32}\.\d{1,18}"
+CURSOR = re.compile(rf"a(\d{{1,9}})\.g(\d{{1,9}}):((?:{RANK_POSITION}(?:,{RANK_POSITION})*)?)")
 
 
 @dataclass(frozen=True)
@@ -88,20 +88,20 @@ def parse_cursor(text: str) -> LogStreamCursor:
             "is not a valid event id of this log; "
             "leave out Last-Event-ID to start from the beginning"
         )
-    places = (re.split("[=.]", place) for place in match[3].split(",") if place)
-    return LogStreamCursor(
-        int(match[1]),
-        int(match[2]),
-        {int(rank): LogPosition(ident, int(offset)) for rank, ident, offset in places},
-    )
+    attempt, generation, rank_positions = match.groups()
+    positions = {}
+    for rank_position in filter(None, rank_positions.split(",")):
+        rank, ident, offset = re.split("[=.]", rank_position)  # its form is RANK=IDENT.OFFSET
+        positions[int(rank)] = LogPosition(ident, int(offset))
+    return LogStreamCursor(int(attempt), int(generation), positions)
 
 
 class PlainTextFormat:
-    """Plain text.
+    """Formats log lines as plain text, instead of as server-sent events.
 
-    Each line may begin with its time (``timed``) and its rank (``prefixed``); then parts of long
-    lines become lines.
-    ``marked``: a line marks restarts.
+    ``timed``: each line begins with its time. ``prefixed``: each line begins with its rank. With
+    either, the parts of a long line become lines of their own. ``marked``: a line announces each
+    restart.
     """
 
     def __init__(self, timed: bool, prefixed: bool, marked: bool) -> None:
@@ -109,25 +109,25 @@ class PlainTextFormat:
         self._prefixed = prefixed
         self._marked = marked
         self._generation: int | None = None
-        self._line_ended = True
+        self._at_line_start = True
 
     def line(self, rank: int, at: int, text: str, cursor: LogStreamCursor) -> str:
-        mark = ""
-        if self._marked and self._generation not in (None, cursor.generation):
-            mark = (
-                f"{'' if self._line_ended else chr(10)}[keepstep] ranks were restarted: "
-                f"generation {cursor.generation}\n"
-            )
-        text = label_line(
-            text,
-            rank if self._prefixed else None,
-            (format_log_time(at) or NO_TIME) if self._timed else None,
-        )
-        self._generation, self._line_ended = cursor.generation, text.endswith("\n")
-        return mark + text
+        """Format one line. ``at``: its time in Unix nanoseconds; 0 if unknown."""
+        restart_note = ""
+        is_new_generation = self._generation not in (None, cursor.generation)
+        if self._marked and is_new_generation:
+            restart_note = f"[keepstep] ranks were restarted: generation {cursor.generation}\n"
+            if not self._at_line_start:
+                restart_note = "\n" + restart_note
+        shown_rank = rank if self._prefixed else None
+        shown_time = (format_log_time(at) or NO_TIME) if self._timed else None
+        text = label_line(text, shown_rank, shown_time)
+        self._generation = cursor.generation
+        self._at_line_start = text.endswith("\n")
+        return restart_note + text
 
 
-def _log_event(rank: int, at: int, text: str, cursor: LogStreamCursor) -> str:
+def _format_log_event(rank: int, at: int, text: str, cursor: LogStreamCursor) -> str:
     return format_sse_event(
         "log",
         {
@@ -141,85 +141,94 @@ def _log_event(rank: int, at: int, text: str, cursor: LogStreamCursor) -> str:
     )
 
 
+def _format_job_event(kind: str, job: Job, plain: PlainTextFormat | None) -> bytes:
+    """Return an event with the job's state. Plain text has no such events, so it gets b""."""
+    if plain:
+        return b""
+    data = {
+        "id": job.id,
+        "state": job.state,
+        "reason": job.reason,
+        "message": job.message,
+        "generation": job.generation,
+        "message_source": job.message_source,
+    }
+    return format_sse_event(kind, data | describe_protection(job)).encode()
+
+
 async def stream_logs(
     logs: LogStore,
     wanted: LogSelection,
     job: Job,
-    ask: Callable[[], Job],
+    reload_job: Callable[[], Job],
     since: LogStreamCursor | None,
     plain: PlainTextFormat | None,
 ) -> AsyncGenerator[bytes]:
-    """Yield the output that is ``wanted``, from the newest attempt or from the requested
-    generation.
+    """Yield the ``wanted`` output of the newest attempt, or of the requested generation.
 
-    With ``follow``, this ends when the job is final or the requested generation is over. ``ask``
-    returns the current job. Without ``plain``, it yields events: ``log`` for each line, ``job`` at
-    the start and for changes of the job, and finally ``end``.
+    With ``follow``, this ends when the job is final or the requested generation is over.
+    ``since``: where an earlier stream broke off. Without ``plain``, it yields events: ``log`` for
+    each line, ``job`` at the start and for changes of the job, and finally ``end``.
     """
-
-    def about(kind: str) -> bytes:
-        data = {
-            "id": job.id,
-            "state": job.state,
-            "reason": job.reason,
-            "message": job.message,
-            "generation": job.generation,
-        }
-        data["message_source"] = job.message_source
-        return b"" if plain else format_sse_event(kind, data | describe_protection(job)).encode()
-
     attempt = job.attempt
-    asked_at = time.monotonic()
-    settled = False
+    reloaded_at = time.monotonic()
     sent_at = time.monotonic()
+    # A generation that has just ended may still write output, so it gets one more poll.
+    has_waited_for_late_output = False
     pool = threads.get_logs_pool(job.spec.checkpoint.storage)
-    starts = (
-        {}
-        if since
-        else await pool.ask(
+    start_cursors = {}
+    if not since:
+        start_cursors = await pool.ask(
             _find_start_cursors, logs, wanted, attempt, wanted.tail, job.spec.resources.world_size
         )
-    )
-    cursor = since or next(iter(starts.values()), None)
-    yield about("job")
+    cursor = since or _oldest_cursor(start_cursors)
+    yield _format_job_event("job", job, plain)
     while True:
-        if wanted.follow and not job.state.final and time.monotonic() - asked_at >= JOB_INTERVAL_S:
-            before = job
-            job = await threads.STREAMS.run(ask)
-            asked_at = time.monotonic()
-            if _visible_job_state(job) != _visible_job_state(before):
-                yield about("job")
-        final = job.state.final or not wanted.follow
-        cursor = cursor or next(
-            iter((await pool.ask(_find_start_cursors, logs, wanted, attempt, None, 0)).values()),
-            None,
-        )
-        ahead = await pool.ask(_list_later_generations, logs, cursor)
-        # A generation that has just ended may still write output, so read it once more.
-        flush = final or settled or len(ahead) > 1
-        sent = False
+        expects_more = wanted.follow and not job.state.final
+        if expects_more and time.monotonic() - reloaded_at >= JOB_INTERVAL_S:
+            previous_job = job
+            job = await threads.STREAMS.run(reload_job)
+            reloaded_at = time.monotonic()
+            expects_more = not job.state.final
+            if _visible_job_state(job) != _visible_job_state(previous_job):
+                yield _format_job_event("job", job, plain)
+        if cursor is None:  # the job had no logs so far
+            cursor = _oldest_cursor(
+                await pool.ask(_find_start_cursors, logs, wanted, attempt, tail=None, world_size=0)
+            )
+        later_generations = await pool.ask(_list_later_generations, logs, cursor)
+        # If nothing more can come in this generation, send its unfinished lines too.
+        flush = not expects_more or has_waited_for_late_output or len(later_generations) > 1
+        has_sent = False
         if cursor is not None:
             async for data in pool.each(_read_new_output(logs, wanted.rank, cursor, flush, plain)):
-                sent = True
+                has_sent = True
                 yield data
-        if sent:
+        if has_sent:
             sent_at = time.monotonic()
             continue
-        if flush and ahead and wanted.generation is None:
-            cursor = starts.get(ahead[0]) or LogStreamCursor(*ahead[0])
-            settled = False
-        elif final or (flush and ahead):
-            yield about("end")
+        generation_is_over = flush and bool(later_generations)
+        if generation_is_over and wanted.generation is None:
+            next_generation = later_generations[0]
+            cursor = start_cursors.get(next_generation) or LogStreamCursor(*next_generation)
+            has_waited_for_late_output = False
+        elif generation_is_over or not expects_more:
+            yield _format_job_event("end", job, plain)
             return
         else:
             await asyncio.sleep(POLL_S)
-            settled = bool(ahead)
+            has_waited_for_late_output = bool(later_generations)
             if time.monotonic() - sent_at >= ALIVE_S:
                 sent_at = time.monotonic()
                 yield b"" if plain else WAITING.encode()
 
 
+def _oldest_cursor(cursors: dict[tuple[int, int], LogStreamCursor]) -> LogStreamCursor | None:
+    return next(iter(cursors.values()), None)
+
+
 def _visible_job_state(job: Job) -> tuple[object, ...]:
+    """Return the fields of the job whose change is worth a new ``job`` event."""
     return job.state, job.reason, job.attempt, job.generation, job.protection.report
 
 
@@ -229,85 +238,96 @@ async def prefetch_first_chunk(source: AsyncGenerator[bytes]) -> AsyncGenerator[
     """
     first = await anext(source)
 
-    async def all_of_it() -> AsyncGenerator[bytes]:
+    async def all_chunks() -> AsyncGenerator[bytes]:
         yield first
-        async for rest in source:
-            yield rest
+        async for chunk in source:
+            yield chunk
 
-    return all_of_it()
+    return all_chunks()
 
 
 def _find_start_cursors(
-    logs: LogStore, wanted: LogSelection, attempt: int, last: int | None, world_size: int
+    logs: LogStore, wanted: LogSelection, attempt: int, tail: int | None, world_size: int
 ) -> dict[tuple[int, int], LogStreamCursor]:
-    """Return where to start in each (attempt, generation), oldest first.
+    """Return where a stream starts, by (attempt, generation), oldest first.
 
-    Empty if there are no logs yet. For the ``last`` lines of each rank, it includes as many earlier
-    generations as it needs.
+    The result is empty if there are no logs yet. ``tail``: start at the last so many lines of each
+    rank, which may span several generations.
     """
-    found = logs.generations()
+    keys = logs.generations()  # each is (attempt, generation), oldest first
     if wanted.generation is not None:
-        found = [pair for pair in found if pair[1] == wanted.generation]
-    elif last is None:
-        found = [pair for pair in found if pair[0] >= attempt] or [
-            pair for pair in found if pair[0] == found[-1][0]
+        keys = [
+            (number, generation) for number, generation in keys if generation == wanted.generation
         ]
-    if last is None or not found:
-        return {pair: LogStreamCursor(*pair) for pair in found[:1]}
-    starts: dict[tuple[int, int], LogStreamCursor] = {}
-    missing = dict.fromkeys(range(world_size) if wanted.rank is None else [wanted.rank], last)
-    for pair in reversed(found[-TAIL_GENERATIONS:]):
-        cursor = starts[pair] = LogStreamCursor(*pair)
-        for rank, parts in logs.ranks(*pair, wanted.rank).items():
-            position, lines = find_tail(parts, missing.get(rank, 0), TAIL_BYTES)
+    elif tail is None and keys:
+        # If ``attempt`` has no logs yet, show the newest attempt that has some.
+        newest_logged_attempt, _ = keys[-1]
+        first_attempt = min(attempt, newest_logged_attempt)
+        keys = [(number, generation) for number, generation in keys if number >= first_attempt]
+    if not keys:
+        return {}
+    if tail is None:
+        return {keys[0]: LogStreamCursor(*keys[0])}
+    ranks = range(world_size) if wanted.rank is None else [wanted.rank]
+    missing_lines = dict.fromkeys(ranks, tail)
+    cursors: dict[tuple[int, int], LogStreamCursor] = {}
+    for key in reversed(keys[-TAIL_GENERATIONS:]):
+        cursor = LogStreamCursor(*key)
+        cursors[key] = cursor
+        for rank, parts in logs.ranks(*key, wanted.rank).items():
+            position, found_lines = find_tail(parts, missing_lines.get(rank, 0), TAIL_BYTES)
             if position is not None:
                 cursor.positions[rank] = position
-            missing[rank] = missing.get(rank, 0) - lines
-        if not any(missing.values()):
+            missing_lines[rank] = missing_lines.get(rank, 0) - found_lines
+        if not any(missing_lines.values()):
             break
-    return dict(reversed(starts.items()))
+    return dict(reversed(cursors.items()))
 
 
 def _list_later_generations(
     logs: LogStore, cursor: LogStreamCursor | None
 ) -> list[tuple[int, int]]:
-    return (
-        []
-        if cursor is None
-        else [pair for pair in logs.generations() if pair > (cursor.attempt, cursor.generation)]
-    )
+    """Return each (attempt, generation) after the cursor's that has logs, oldest first."""
+    if cursor is None:
+        return []
+    return [pair for pair in logs.generations() if pair > (cursor.attempt, cursor.generation)]
 
 
 def _read_new_output(
     logs: LogStore,
-    only: int | None,
+    only_rank: int | None,
     cursor: LogStreamCursor,
     flush: bool,
     plain: PlainTextFormat | None,
 ) -> Generator[bytes]:
     """Yield the output that is stored now, merged by time, and move the cursor.
 
-    Yields something whenever the cursor moves.
+    It yields something, perhaps b"", whenever the cursor moves. ``flush``: include a last line
+    that is not finished.
     """
-    ranks = logs.ranks(cursor.attempt, cursor.generation, only)
-    block = min(max(SMALLEST_BLOCK, ROUND_BYTES // max(1, len(ranks))), LARGEST_BLOCK)
-    sources = [
-        _read_rank_lines(logs, rank, parts, cursor, flush, block) for rank, parts in ranks.items()
+    ranks = logs.ranks(cursor.attempt, cursor.generation, only_rank)
+    share_bytes = ROUND_BYTES // max(1, len(ranks))
+    block_bytes = min(max(SMALLEST_BLOCK, share_bytes), LARGEST_BLOCK)
+    lines_of_ranks = [
+        _read_rank_lines(logs, rank, parts, cursor, flush, block_bytes)
+        for rank, parts in ranks.items()
     ]
-    form = plain.line if plain else _log_event
-    waiting = []
-    size = 0
-    for at, rank, text, chunk, end in heapq.merge(*sources, key=itemgetter(0)):
+    format_line = plain.line if plain else _format_log_event
+    batch = []
+    batch_size = 0
+    for at, rank, text, chunk, end in heapq.merge(*lines_of_ranks, key=itemgetter(0)):  # by time
         if not plain:  # only events need a position for every line, which is expensive
             cursor.positions[rank] = chunk.position(end)
-        waiting.append(form(rank, at, text, cursor) if text else "")
-        size += len(waiting[-1]) or block  # skipping a long progress bar takes time too
-        if size >= SEND_BYTES:
-            yield "".join(waiting).encode()
-            waiting = []
-            size = 0
-    if waiting:
-        yield "".join(waiting).encode()
+        formatted = format_line(rank, at, text, cursor) if text else ""
+        batch.append(formatted)
+        # An empty text is a skipped piece of a long progress bar, and skipping takes time too.
+        batch_size += len(formatted) or block_bytes
+        if batch_size >= SEND_BYTES:
+            yield "".join(batch).encode()
+            batch = []
+            batch_size = 0
+    if batch:
+        yield "".join(batch).encode()
 
 
 def _read_rank_lines(
@@ -316,50 +336,53 @@ def _read_rank_lines(
     parts: list[LogFile],
     cursor: LogStreamCursor,
     flush: bool,
-    block: int,
+    block_bytes: int,
 ) -> Iterator[tuple[int, int, str, LogChunk, int]]:
     """Yield a rank's new lines as (time, rank, text, chunk, the line's end in the chunk).
 
-    Moves the cursor after each chunk.
+    ``parts``: the files of the rank's log, which rotates. The cursor moves after each chunk.
     """
-    limit = block
+    read_bytes = block_bytes
     while parts:
-        chunk = read_log(parts, cursor.positions.get(rank), limit)
-        ends, texts = _split_lines(chunk, flush)
-        if ends:
-            finished = read_line_times(parts, [chunk.start + end for end in ends])
+        chunk = read_log(parts, cursor.positions.get(rank), read_bytes)
+        line_ends, texts = _split_lines(chunk, flush)
+        if line_ends:
+            line_times = read_line_times(parts, [chunk.start + end for end in line_ends])
             if chunk.skipped:
-                yield finished[0], rank, SKIPPED, chunk, 0
-            for at, text, end in zip(finished, texts, ends, strict=True):
+                yield line_times[0], rank, SKIPPED_NOTE, chunk, 0
+            for at, text, end in zip(line_times, texts, line_ends, strict=True):
                 yield at, rank, text, chunk, end
-            cursor.positions[rank] = chunk.position(ends[-1])
+            cursor.positions[rank] = chunk.position(line_ends[-1])
         if chunk.at_end:
             return
-        if len(chunk.data) < limit:  # rotation has renamed the parts
-            listed = parts
+        # A short read before the end means that rotation has renamed the parts, so list them again.
+        if len(chunk.data) < read_bytes:
+            previous_parts = parts
             parts = logs.ranks(cursor.attempt, cursor.generation, rank).get(rank, [])
-            if [part.file for part in parts] == [part.file for part in listed]:
+            if [part.file for part in parts] == [part.file for part in previous_parts]:
                 return
-        # The line is longer than the block.
-        limit = block if ends else min(2 * limit, LARGEST_BLOCK)
+        # If the chunk had no whole line, that line is longer than the read, so read more.
+        read_bytes = block_bytes if line_ends else min(2 * read_bytes, LARGEST_BLOCK)
 
 
 def _split_lines(chunk: LogChunk, flush: bool) -> tuple[list[int], list[str]]:
-    """Return where each line of a chunk ends, and its text.
+    """Return where each line of a chunk ends, and its text as a terminal would show it.
 
-    A progress bar's state ends with a carriage return.
+    An unfinished progress bar counts as a line too, which ends with a carriage return.
     """
     lines = split_lines(chunk.data, flush and chunk.at_end)
     ends = [*accumulate(map(len, lines))]
     texts = [render_line(line.decode("utf-8", "replace")) for line in lines]
-    start = ends[-1] if ends else 0
-    if (chunk.at_end or not ends) and (
-        covered := count_overwritten_bytes(chunk.data[start:])
-    ):  # an unfinished bar: show only its latest state
-        ends.append(start + covered)
-        texts.append(
-            render_line(chunk.data[start : start + covered].decode("utf-8", "replace")) + "\r"
-            if chunk.at_end
-            else ""
-        )
+    if lines and not chunk.at_end:  # the next chunk starts with what is left of this one
+        return ends, texts
+    bar_start = ends[-1] if ends else 0
+    bar_bytes = count_overwritten_bytes(chunk.data[bar_start:])
+    if bar_bytes:
+        bar_end = bar_start + bar_bytes
+        ends.append(bar_end)
+        if chunk.at_end:
+            bar = chunk.data[bar_start:bar_end].decode("utf-8", "replace")
+            texts.append(render_line(bar) + "\r")
+        else:  # a later chunk has a newer state of the bar, so skip this one
+            texts.append("")
     return ends, texts

@@ -50,9 +50,9 @@ ENUMS = (
     Wish,
 )
 _ENUM_NAMES = {frozenset(enum): enum.__name__ for enum in ENUMS}
-_TYPES = {name: kind for name, kind in vars(schemas).items() if is_typeddict(kind)}
+_ANSWER_TYPES = {name: kind for name, kind in vars(schemas).items() if is_typeddict(kind)}
 # Most answers get the suffix Out, because a section of the job spec may have the same name.
-_PLAIN = {
+_NAMES_WITHOUT_SUFFIX = {
     "CheckpointProgress",
     "CheckResult",
     "FieldProblem",
@@ -63,12 +63,15 @@ _PLAIN = {
     "Usage",
     "WarmUsage",
 }
-_SUFFIXED = re.compile(rf"(?<![A-Za-z])({'|'.join(_TYPES.keys() - _PLAIN)})(?![A-Za-z])")
+_SUFFIXED = re.compile(
+    rf"(?<![A-Za-z])({'|'.join(_ANSWER_TYPES.keys() - _NAMES_WITHOUT_SUFFIX)})(?![A-Za-z])"
+)
 
 
 def apply_public_names(document: dict[str, Any]) -> dict[str, Any]:
-    """Return FastAPI's document with the public names of answers, and with references in place of
-    their literals.
+    """Return FastAPI's OpenAPI document with the public names of schemas, such as "JobOut".
+
+    Each inline list of literals becomes a reference to the enum with those values.
     """
     schemas = document["components"]["schemas"]
     named = {
@@ -83,13 +86,16 @@ def apply_public_names(document: dict[str, Any]) -> dict[str, Any]:
 
 
 def describe_fields(schemas: dict[str, Any]) -> None:
-    """Add the docstrings of the answers' fields. pydantic could, but it skips inherited fields, and
-    would parse at every start.
+    """Add the docstrings of the answers' fields to ``schemas``, as their descriptions.
+
+    pydantic could do that, but it skips inherited fields, and would parse at every start.
     """
-    for name, kind in _TYPES.items():
-        # Some types are only bases.
-        for field, text in _docstrings(kind) if _public_name(name) in schemas else ():
-            schemas[_public_name(name)]["properties"][field]["description"] = text
+    for name, answer_type in _ANSWER_TYPES.items():
+        schema = schemas.get(_public_name(name))
+        if schema is None:  # this type is only a base of others
+            continue
+        for field, text in _list_field_docstrings(answer_type):
+            schema["properties"][field]["description"] = text
 
 
 def _public_name(name: str) -> str:
@@ -97,29 +103,31 @@ def _public_name(name: str) -> str:
 
 
 def _link_schemas(part: Any) -> Any:
+    """Copy a part of the OpenAPI document, so that it refers to enums and to public names."""
     if isinstance(part, list):
         return [_link_schemas(each) for each in part]
     if not isinstance(part, dict):
         return part
-    enum = _ENUM_NAMES.get(frozenset(part.get("enum", ())))
-    if enum:
-        return {key: part[key] for key in part.keys() - {"enum", "type", "title"}} | {
-            "$ref": f"#/components/schemas/{enum}"
-        }
+    enum_name = _ENUM_NAMES.get(frozenset(part.get("enum", ())))
+    if enum_name:  # these literals are exactly the values of that enum
+        other_keywords = {key: part[key] for key in part.keys() - {"enum", "type", "title"}}
+        return other_keywords | {"$ref": f"#/components/schemas/{enum_name}"}
     return {
         key: _public_name(value) if key == "$ref" else _link_schemas(value)
         for key, value in part.items()
     }
 
 
-def _docstrings(kind: Any) -> Iterator[tuple[str, str]]:
-    """Yield the fields that have a docstring, including inherited ones, each with its text in one
-    line.
+def _list_field_docstrings(typed_dict: Any) -> Iterator[tuple[str, str]]:
+    """Yield (field, docstring in one line) for the fields of a TypedDict, also inherited ones.
+
+    A field's docstring is the string that follows its annotation in the source.
     """
-    for base in filter(is_typeddict, kind.__orig_bases__):
-        yield from _docstrings(base)
-    for pair in pairwise(_class_bodies(inspect.getfile(kind)).get(kind.__name__, ())):
-        match pair:
+    for base in filter(is_typeddict, typed_dict.__orig_bases__):
+        yield from _list_field_docstrings(base)
+    class_body = _parse_class_bodies(inspect.getfile(typed_dict)).get(typed_dict.__name__, ())
+    for statements in pairwise(class_body):
+        match statements:
             case ast.AnnAssign(target=ast.Name(id=field)), ast.Expr(
                 value=ast.Constant(value=str(text))
             ):
@@ -127,7 +135,7 @@ def _docstrings(kind: Any) -> Iterator[tuple[str, str]]:
 
 
 @cache
-def _class_bodies(file: str) -> dict[str, list[ast.stmt]]:
+def _parse_class_bodies(file: str) -> dict[str, list[ast.stmt]]:
     return {
         node.name: node.body
         for node in ast.parse(Path(file).read_bytes()).body

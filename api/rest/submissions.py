@@ -89,20 +89,20 @@ async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
     form = await body.read_form(request, max_files=len(PARTS))
     try:
         _check_parts(form)
-        written = await _read_part(form["spec"])
-        fields = await PARSING.ask(_parse_job_file, written)
+        job_file_bytes = await _read_part(form["spec"])
+        fields = await PARSING.ask(_parse_job_file, job_file_bytes)
         upload = form.get("code")
         if not isinstance(upload, UploadFile):
             yield JobSubmission(await PARSING.ask(validate_spec, fields))
             return
         if fields.get("bundle") is not None:
-            raise _refusal("bundle", "give either bundle or the form's `code`, not both")
-        fields.pop("working_dir", None)
+            raise _field_error("bundle", "give either bundle or the form's `code`, not both")
+        fields.pop("working_dir", None)  # the uploaded code takes its place
         async with stage_code(upload.file) as code:
             spec = await PARSING.ask(validate_spec, fields | {"bundle": code.sha256})
             secret_field = find_written_secret(fields)
             if secret_field:
-                await PARSING.ask(_refuse_packed_job_file, written, secret_field, code)
+                await PARSING.ask(_refuse_packed_job_file, job_file_bytes, secret_field, code)
             yield JobSubmission(spec, code)
     finally:
         await form.close()
@@ -118,18 +118,18 @@ async def stage_code(upload: IO[bytes]) -> AsyncIterator[StagedBundle]:
         yield await threads.UPLOADS.within(STORE_S, partial(stage_bundle, upload, file))
 
 
-async def store_code(here: UseCases, code: StagedBundle) -> None:
+async def store_code(use_cases: UseCases, code: StagedBundle) -> None:
     """Store the bundle, and let its sender use it.
 
     Raises RefusedError ``storage_limit``, Unavailable.
     """
 
     def store() -> None:
-        with here.storage_quota.storing(code.sha256, code.path.stat().st_size):
-            here.bundles.store(code.sha256, code.path)
+        with use_cases.storage_quota.storing(code.sha256, code.path.stat().st_size):
+            use_cases.bundles.store(code.sha256, code.path)
 
     await threads.UPLOADS.within(STORE_S, store)
-    await threads.BUNDLES.ask(here.ownership.sent, code.sha256)
+    await threads.BUNDLES.ask(use_cases.ownership.sent, code.sha256)
 
 
 def validate_spec(fields: dict[str, Any]) -> JobSpec:
@@ -139,15 +139,16 @@ def validate_spec(fields: dict[str, Any]) -> JobSpec:
     for piece in json.JSONEncoder().iterencode(fields):
         data += piece.encode()
         if len(data) > body.MAX_JSON:
-            raise _refusal("", TOO_LARGE)
+            raise _field_error("", TOO_LARGE)
     return body.validate_body(JobSpec, data)
 
 
 async def _read_spec(request: Request) -> JobSpec:
+    """Read a body that is only a spec, in YAML or JSON. Guess if its media type doesn't say."""
     data = await body.read_body(request)
-    kind = body.media_type(request)
-    is_unlabeled = kind in GENERIC_TYPES
-    if kind.endswith("yaml") or (is_unlabeled and not data.lstrip().startswith(b"{")):
+    media_type = body.media_type(request)
+    is_unlabeled = media_type in GENERIC_TYPES
+    if media_type.endswith("yaml") or (is_unlabeled and not data.lstrip().startswith(b"{")):
         return await PARSING.ask(lambda: validate_spec(_parse_job_file(data)))
     return await body.parse_json(JobSpec, data)
 
@@ -155,24 +156,25 @@ async def _read_spec(request: Request) -> JobSpec:
 def _check_parts(form: FormData) -> None:
     for name in form:
         if name not in PARTS:
-            raise _refusal(name[:100], f"is not a part of this form; {USAGE}")
+            raise _field_error(name[:100], f"is not a part of this form; {USAGE}")
         if len(form.getlist(name)) > 1:
-            raise _refusal(name, f"is given twice; {USAGE}")
+            raise _field_error(name, f"is given twice; {USAGE}")
     if "spec" not in form:
-        raise _refusal("spec", f"is required; {USAGE}")
+        raise _field_error("spec", f"is required; {USAGE}")
     code = form.get("code")
     if isinstance(code, str) and code:  # /docs sends empty text if no file was chosen
-        raise _refusal("code", f"must be a file, so it needs the @; {USAGE}")
+        raise _field_error("code", f"must be a file, so it needs the @; {USAGE}")
 
 
-def _refuse_packed_job_file(written: bytes, secret_field: str, code: StagedBundle) -> None:
-    name = code.find_copy(written)
+def _refuse_packed_job_file(job_file_bytes: bytes, secret_field: str, code: StagedBundle) -> None:
+    """Raise HttpError if the code contains a copy of the job file, which has a secret value."""
+    name = code.find_copy(job_file_bytes)
     if name is not None:
         problem = (
             f"contains the job file {name} with a secret value in `{secret_field}`, "
             "and all viewers of the job can download its code"
         )
-        raise _refusal(
+        raise _field_error(
             "code",
             f"{problem}; remove that file with `zip -d code.zip {shlex.quote(name)}`, "
             "or pack the code without it",
@@ -183,7 +185,7 @@ async def _read_part(part: UploadFile | str) -> bytes:
     if isinstance(part, str):
         return part.encode(errors="surrogatepass")
     await part.seek(0)
-    return await part.read(body.MAX_JSON + 1)
+    return await part.read(body.MAX_JSON + 1)  # one byte more shows that it is too large
 
 
 def _parse_job_file(data: bytes | bytearray) -> dict[str, Any]:
@@ -192,12 +194,12 @@ def _parse_job_file(data: bytes | bytearray) -> dict[str, Any]:
     try:
         return job_file.parse_job_file(data.decode("utf-8-sig"), "spec")
     except UnicodeDecodeError:
-        raise _refusal("spec", f"must be YAML or JSON in UTF-8; {USAGE}") from None
+        raise _field_error("spec", f"must be YAML or JSON in UTF-8; {USAGE}") from None
     except BadInput as error:
-        raise _refusal("spec", *(line.removeprefix("spec: ") for line in error.lines)) from None
+        raise _field_error("spec", *(line.removeprefix("spec: ") for line in error.lines)) from None
 
 
-def _refusal(field: str, *messages: str) -> HttpError:
+def _field_error(field: str, *messages: str) -> HttpError:
     return validation_error(
         [
             FieldProblem(field=_escape_surrogates(field), message=_escape_surrogates(message))

@@ -69,6 +69,7 @@ READS = ("GET", "HEAD")
 # A browser's next request would wait behind the body that we do not read.
 CLOSE = {"Connection": "close"}
 RECHECK_S = 5.0
+REFUSING_ERRORS = (Unavailable, ForbiddenError, errors.HttpError)
 _AUDIT = threads.RequestPool("audit", 4, "database")
 
 
@@ -93,7 +94,7 @@ def wants_page(request: Request) -> bool:
 class AuthMiddleware:
     """ASGI middleware that refuses unknown callers, and users who lack the permission.
 
-    The others get their principal.
+    For all other requests, it puts the principal into the scope.
     """
 
     def __init__(self, app: ASGIApp) -> None:
@@ -113,57 +114,63 @@ class AuthMiddleware:
             await self._answer(scope, receive, send, until_answered)
 
     async def _answer_machine(self, scope: Scope, receive: Receive, send: Send) -> None:
-        found = await _identify_issuer(Request(scope))
-        if isinstance(found, Response):
-            await found(scope, receive, send)
+        """Pass a request of `keepstep join` to the application, if its join token is valid."""
+        issuer_or_refusal = await _identify_issuer(Request(scope))
+        if isinstance(issuer_or_refusal, Response):
+            await issuer_or_refusal(scope, receive, send)
             return
-        scope[ISSUER] = found
+        scope[ISSUER] = issuer_or_refusal
         with connections.trust_connection(scope, is_admin=False):
             await self._app(scope, receive, send)
 
     async def _answer(
         self, scope: Scope, receive: Receive, send: Send, until_answered: ExitStack
     ) -> None:
+        """Identify the user, check limits and permission, and pass the request on or refuse it.
+
+        ``until_answered``: the caller closes it after the response.
+        """
         request = Request(scope)
-        needs = permissions.find_access_rule(scope["method"], scope["path"])
+        rule = permissions.find_access_rule(scope["method"], scope["path"])
         try:
-            found = await _identify(request)
-            if isinstance(found, Principal):
-                found = scope[PRINCIPAL] = replace(found, permission=needs.permission, facts={})
-                until_answered.enter_context(
-                    self._connections.admit(
-                        found, request.app.state.control.user_limits.connections
-                    )
-                )
-                scope[RESERVE] = until_answered.enter_context(self._memory.admit(found))
-                until_answered.enter_context(threads.use_threads_of(found))
-                refusals = self._refusals.count(found, needs.action)
-                # So the last entry says that the limit was reached.
-                if needs.action and refusals <= MAX_REFUSALS:
-                    send = await _audit_request(request, found, needs, send)
-                    until_answered.callback(self._count_refusal, scope, needs.action)
+            principal_or_refusal = await _identify(request)
+            if isinstance(principal_or_refusal, Principal):
+                principal = replace(principal_or_refusal, permission=rule.permission, facts={})
+                scope[PRINCIPAL] = principal
+                self._apply_user_limits(request, principal, until_answered)
+                refusals = self._refusals.count(principal, rule.action)
+                # The first request over the limit is still audited, so the log shows the limit.
+                if rule.action and refusals <= MAX_REFUSALS:
+                    send = await _audit_request(request, principal, rule, send)
+                    until_answered.callback(self._count_refusal, scope, rule.action)
                 if refusals >= MAX_REFUSALS:
-                    raise refusal_limit_error(found)
-                if not (needs.is_listed or found.may(needs.permission)):
+                    raise refusal_limit_error(principal)
+                # A path without a rule needs an admin. For anyone else, it does not exist.
+                if not rule.is_listed and not principal.may(rule.permission):
                     raise errors.HttpError(404, "no_such_route", "Not Found")
-                found.require()
-        except (Unavailable, ForbiddenError, errors.HttpError) as error:
-            # The application's handlers do not cover middleware.
-            kind = next(
-                kind
-                for kind in (Unavailable, ForbiddenError, errors.HttpError)
-                if isinstance(error, kind)
-            )
-            found = cast(Response, await request.app.exception_handlers[kind](request, error))
-            found.headers.update(CLOSE)
-        if isinstance(found, Response):
-            await found(scope, receive, send)
-        else:
-            with (
-                connections.trust_connection(scope, found.is_admin),
-                _cancel_on_revocation(request, found),
-            ):
-                await self._app(scope, _recheck_after_body(request, found, receive), send)
+                principal.require()
+        except REFUSING_ERRORS as error:
+            principal_or_refusal = await _build_refusal(request, error)
+        if isinstance(principal_or_refusal, Response):
+            await principal_or_refusal(scope, receive, send)
+            return
+        with (
+            connections.trust_connection(scope, principal.is_admin),
+            _cancel_on_revocation(request, principal),
+        ):
+            await self._app(scope, _recheck_after_body(request, principal, receive), send)
+
+    def _apply_user_limits(
+        self, request: Request, principal: Principal, until_answered: ExitStack
+    ) -> None:
+        """Charge the request to its user's connections, memory and threads.
+
+        Raises HttpError 429, Unavailable.
+        """
+        max_connections = request.app.state.control.user_limits.connections
+        until_answered.enter_context(self._connections.admit(principal, max_connections))
+        request.scope[RESERVE] = until_answered.enter_context(self._memory.admit(principal))
+        until_answered.enter_context(threads.use_threads_of(principal))
 
     def _count_refusal(self, scope: Scope, action: str) -> None:
         """Count an audited request if it was refused, or if its client left before the answer."""
@@ -171,12 +178,20 @@ class AuthMiddleware:
             self._refusals.add(get_principal(scope), action)
 
 
+async def _build_refusal(request: Request, error: Exception) -> Response:
+    """Call the application's handler for ``error``, which does not cover middleware by itself."""
+    error_type = next(kind for kind in REFUSING_ERRORS if isinstance(error, kind))
+    response = cast(Response, await request.app.exception_handlers[error_type](request, error))
+    response.headers.update(CLOSE)
+    return response
+
+
 async def _identify(request: Request) -> Principal | Response:
     """Return who sends the request, or the answer that refuses it. Raises Unavailable."""
-    known = credentials.get_verifier(request)
-    scheme, _, given = request.headers.get("authorization", "").partition(" ")
+    verifier = credentials.get_verifier(request)
+    scheme, _, token = request.headers.get("authorization", "").partition(" ")
     if scheme.lower() == "bearer":
-        principal = await known.verify_token(request, given.strip(" \t").encode("latin-1"))
+        principal = await verifier.verify_token(request, token.strip(" \t").encode("latin-1"))
         if principal:
             return principal
     elif principal := await _find_session_user(request):
@@ -185,16 +200,16 @@ async def _identify(request: Request) -> Principal | Response:
         detail = "a session permits changes only from KeepStep's own pages; send the token instead"
         return errors.problem_response(403, "cross_origin", detail, headers=CLOSE)
     elif wants_page(request) and (request.method in READS or "origin" in request.headers):
-        # Browsers send Origin with every form.
-        if known.sessions.cookie in request.cookies:  # a forged cookie is a guess too
-            await known.refuse(request, "")
+        # It is a browser without a session. Browsers send Origin with every form.
+        if verifier.sessions.cookie in request.cookies:  # a forged cookie is a guess too
+            await verifier.refuse(request, "")
         return _redirect_to_login(request)
-    await known.refuse(request, "the token is unknown, revoked or expired" if scheme else "")
-    what = "that token is unknown, revoked or expired" if scheme else "the request has no token"
+    await verifier.refuse(request, "the token is unknown, revoked or expired" if scheme else "")
+    problem = "that token is unknown, revoked or expired" if scheme else "the request has no token"
     remedy = "run `keepstep login`, or send `Authorization: Bearer <token>`"
     detail = (
-        f"{what}: {remedy}. Get one from an admin, or from the file `token` of the server's state "
-        "folder"
+        f"{problem}: {remedy}. Get one from an admin, or from the file `token` of the server's "
+        "state folder"
     )
     return errors.problem_response(
         401, "not_authenticated", detail, headers={"WWW-Authenticate": "Bearer"}
@@ -226,62 +241,58 @@ async def _find_session_user(request: Request) -> Principal | None:
 
     Raises Unavailable, but the first admin can still sign out from that error's page.
     """
-    known = credentials.get_verifier(request)
-    session = known.sessions.read(request)
+    verifier = credentials.get_verifier(request)
+    session = verifier.sessions.read(request)
     request.scope[sessions.CSRF] = session or ""
-    return (
-        await known.verify_ticket(request, session)
-        if session and request.scope["path"] == LOGOUT
-        else await known.verify_session(request)
-    )
+    if session and request.scope["path"] == LOGOUT:
+        # To sign out, a valid signature suffices. Don't ask whether the session is still active.
+        return await verifier.verify_ticket(request, session)
+    return await verifier.verify_session(request)
 
 
 def _collect_audit_facts(
     request: Request, entry: AuditRecord, principal: Principal
 ) -> dict[str, str]:
+    """Return the fields that complete an audit entry: the route's, and the code of a refusal."""
     facts = principal.facts or {}
-    code = request.scope.get(errors.CODE)
-    return (
-        facts
-        if code is None
-        else facts | {"detail": f"{facts.get('detail', entry.detail)}: {code}"}
-    )
+    refusal_code = request.scope.get(errors.CODE)
+    if refusal_code is None:
+        return facts
+    return facts | {"detail": f"{facts.get('detail', entry.detail)}: {refusal_code}"}
 
 
 async def _audit_request(
-    request: Request, principal: Principal, needs: permissions.AccessRule, send: Send
+    request: Request, principal: Principal, rule: permissions.AccessRule, send: Send
 ) -> Send:
     """Add the request's entry to the audit log.
 
     Return a ``send`` that adds the outcome before it answers. Raises Unavailable.
     """
-    known, reason = (
-        credentials.get_verifier(request),
-        unquote(request.headers.get(REASON_HEADER, ""))[:500],
-    )
+    verifier = credentials.get_verifier(request)
+    reason = unquote(request.headers.get(REASON_HEADER, ""))[:500]
     entry = AuditRecord(
-        known.clock.now(),
+        verifier.clock.now(),
         principal.user,
-        needs.action,
-        needs.target[:300],
+        rule.action,
+        rule.target[:300],
         reason=reason,
         detail=f"{request.method} {request.scope['path'][:300]}",
         address=credentials.client_address(request),
         token=principal.token.id if principal.token else "",
     )
     try:
-        entry_id = await _AUDIT.run(known.audit.add, entry)
+        entry_id = await _AUDIT.run(verifier.audit.add, entry)
     except Unavailable:
-        if request.scope["path"] == LOGOUT:
+        if request.scope["path"] == LOGOUT:  # signing out must work without the database
             return send
         raise
 
-    async def with_outcome(message: Message) -> None:
+    async def send_with_outcome(message: Message) -> None:
         if message["type"] == "http.response.start":
             request.scope[STATUS] = message["status"]
             try:
                 await _AUDIT.run(
-                    known.audit.finish,
+                    verifier.audit.finish,
                     entry_id,
                     message["status"],
                     _collect_audit_facts(request, entry, principal),
@@ -295,7 +306,7 @@ async def _audit_request(
                 )
         await send(message)
 
-    return with_outcome
+    return send_with_outcome
 
 
 def _recheck_after_body(request: Request, principal: Principal, receive: Receive) -> Receive:
@@ -321,8 +332,9 @@ def _cancel_on_revocation(request: Request, principal: Principal) -> Iterator[No
     """Cancel a long answer, such as a followed log, if its token ends or its user's
     rights change.
     """
-    answering = asyncio.current_task()
-    if principal.token is None or request.method not in READS or answering is None:
+    answer_task = asyncio.current_task()
+    # The server's own token cannot be revoked, and ``_recheck_after_body`` covers changes.
+    if principal.token is None or request.method not in READS or answer_task is None:
         yield
         return
 
@@ -330,23 +342,23 @@ def _cancel_on_revocation(request: Request, principal: Principal) -> Iterator[No
         while True:
             await asyncio.sleep(RECHECK_S)
             with suppress(Unavailable):
-                if (
-                    await credentials.LOOKUPS.ask(
-                        credentials.get_verifier(request).users.by_token_id, token_id
-                    )
-                    != principal
-                ):
-                    answering.cancel()
+                users = credentials.get_verifier(request).users
+                current = await credentials.LOOKUPS.ask(users.by_token_id, token_id)
+                if current != principal:
+                    answer_task.cancel()
 
-    watching = asyncio.create_task(watch(principal.token.id))
+    watch_task = asyncio.create_task(watch(principal.token.id))
     try:
         yield
     finally:
-        watching.cancel()
+        watch_task.cancel()
 
 
 def _redirect_to_login(request: Request) -> Response:
+    """Send the browser to the login form. After a GET, it returns to this page from there."""
     if request.method not in READS:
         return RedirectResponse(connections.LOGIN, 303, CLOSE)
-    wanted = (request.scope["raw_path"] + b"?" + request.scope["query_string"]).removesuffix(b"?")
-    return RedirectResponse(f"{connections.LOGIN}?{urlencode({'next': wanted})}", 303)
+    next_path = (request.scope["raw_path"] + b"?" + request.scope["query_string"]).removesuffix(
+        b"?"
+    )
+    return RedirectResponse(f"{connections.LOGIN}?{urlencode({'next': next_path})}", 303)

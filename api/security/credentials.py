@@ -26,9 +26,8 @@ from orchestrator.principal import Principal, first_admin
 from orchestrator.services.accounts.users import SECRET
 
 MINUTE_S = 60.0
-# Addresses per line, addresses in memory.
-NAMED = 5
-KNOWN = 1000
+MAX_NAMED_ADDRESSES = 5  # in one line of the log
+MAX_COUNTED_ADDRESSES = 1000  # in memory
 OTHERS = "other addresses"
 
 
@@ -36,14 +35,14 @@ log = logging.getLogger(__name__)
 REFUSE_S = 1.0  # delay of a refusal; limits 1000 connections to 1000 guesses a second
 # Failed logins get entries of their own: this many per address, and in all, in each window.
 WINDOW_S = 60.0
-EACH = 5
-MOST = 50
+MAX_ENTRIES_PER_ADDRESS = 5
+MAX_ENTRIES_PER_WINDOW = 50
 LOOKUPS = threads.RequestPool("tokens", 4, "database")
 _FAILURES = threads.RequestPool("failed-logins", 1, "database")
 
 
 class CredentialVerifier:
-    """The server's token, and the sessions and login links that are signed with it."""
+    """Checks tokens, sessions and login links. The server's own ``token`` signs the last two."""
 
     def __init__(self, token: str, control: ControlPlane) -> None:
         self.sessions = sessions.SessionManager(token, control.clock, control.store)
@@ -51,17 +50,19 @@ class CredentialVerifier:
         self.users = control.users
         self.audit = control.store.audit
         self.clock = control.clock
-        self._expected = _digest(token.encode())
-        self._refused = ThrottledLog(log, "refused a request without the right token")
-        self._failures: Counter[str] = Counter()
+        self._own_token_digest = _digest(token.encode())
+        self._refusal_log = ThrottledLog(log, "refused a request without the right token")
+        self._entries_by_address: Counter[str] = Counter()
         self._unrecorded = 0
 
     async def verify_token(self, request: Request, given: bytes) -> Principal | None:
         """Return the user of a token; None if it is invalid. Raises Unavailable."""
-        if hmac.compare_digest(_digest(given), self._expected):
+        if hmac.compare_digest(_digest(given), self._own_token_digest):
             return first_admin(client_address(request))
         secret = given.decode("latin-1")
-        return await LOOKUPS.ask(self.users.by_secret, secret) if SECRET.fullmatch(secret) else None
+        if not SECRET.fullmatch(secret):  # it cannot be a user's token, so spare the database
+            return None
+        return await LOOKUPS.ask(self.users.by_secret, secret)
 
     async def verify_ticket(self, request: Request, ticket_id: str) -> Principal | None:
         """Return the user of a session or a login link.
@@ -69,11 +70,9 @@ class CredentialVerifier:
         None: the token that started it has ended. Raises Unavailable.
         """
         token_id = sessions.ticket_token_id(ticket_id)
-        return (
-            await LOOKUPS.ask(self.users.by_token_id, token_id)
-            if token_id
-            else first_admin(client_address(request))
-        )
+        if not token_id:  # the server's own token has started it
+            return first_admin(client_address(request))
+        return await LOOKUPS.ask(self.users.by_token_id, token_id)
 
     async def verify_session(self, request: Request) -> Principal | None:
         session = await self.sessions.active(request)
@@ -99,34 +98,40 @@ class CredentialVerifier:
         ``why``: for the audit log; empty if the request had no credentials.
         """
         address = client_address(request)
-        self._refused.add(address)
-        await asyncio.gather(
-            asyncio.sleep(REFUSE_S), *([self._record(address, why)] if why else [])
-        )
+        self._refusal_log.add(address)
+        waits = [asyncio.sleep(REFUSE_S)]
+        if why:
+            waits.append(self._audit_failure_if_allowed(address, why))
+        await asyncio.gather(*waits)
 
-    async def _record(self, address: str, why: str) -> None:
-        """Anyone can fail to log in, so the entries are limited.
+    async def _audit_failure_if_allowed(self, address: str, why: str) -> None:
+        """Add a failed login to the audit log, unless this window already has too many.
 
-        One more says how many were left out.
+        Anyone can fail to log in, so the entries must be limited. At the end of the window, one
+        more entry says how many were left out.
         """
-        if not self._failures:
+        if not self._entries_by_address:  # the first failure starts a window
             asyncio.get_running_loop().call_later(WINDOW_S, self._close_window)
-        if self._failures[address] >= EACH or self._failures.total() >= MOST:
+        if (
+            self._entries_by_address[address] >= MAX_ENTRIES_PER_ADDRESS
+            or self._entries_by_address.total() >= MAX_ENTRIES_PER_WINDOW
+        ):
             self._unrecorded += 1
             return
-        self._failures[address] += 1
-        await self._add_failure(address, why)
+        self._entries_by_address[address] += 1
+        await self._add_failure_entry(address, why)
 
     def _close_window(self) -> None:
+        """Audit how many failed logins got no entry of their own, and reset the counts."""
         if self._unrecorded:
             text = (
                 f"{self._unrecorded} more within a minute; the server's log names their addresses"
             )
-            self._summary = asyncio.create_task(self._add_failure("", text))
-        self._failures = Counter()
+            self._summary = asyncio.create_task(self._add_failure_entry("", text))
+        self._entries_by_address = Counter()
         self._unrecorded = 0
 
-    async def _add_failure(self, address: str, why: str) -> None:
+    async def _add_failure_entry(self, address: str, why: str) -> None:
         with suppress(Unavailable):  # the server's log has it too
             await _FAILURES.ask(
                 self.audit.add,
@@ -137,7 +142,7 @@ class CredentialVerifier:
 
 
 def get_verifier(request: Request) -> CredentialVerifier:
-    """Return the credentials of the server that answers ``request``."""
+    """Return the verifier of the server that answers ``request``."""
     return cast(CredentialVerifier, request.app.state.credentials)
 
 
@@ -153,32 +158,42 @@ def _digest(token: bytes) -> bytes:
 class ThrottledLog:
     """Limits a log line that any client can trigger, so that a flood displaces nothing else.
 
-    Logs the first occurrence at once, and a summary of all others a minute later."""
+    Logs the first occurrence at once, and a summary of all others a minute later.
+    """
 
     def __init__(self, log: logging.Logger, what: str) -> None:
         self._log = log
-        self._what = what
-        self._more: Counter[str] = Counter()
-        self._summing_up: asyncio.TimerHandle | None = None
+        self._message = what
+        self._unlogged_by_address: Counter[str] = Counter()
+        self._summary_timer: asyncio.TimerHandle | None = None
 
     def add(self, address: str) -> None:
         """Record one occurrence. Needs a running event loop."""
         address = address[:45]  # the maximum length of an address; a proxy may forward anything
-        if self._summing_up is None:
-            self._log.warning("%s: from %s", self._what, address)
-            self._summing_up = asyncio.get_running_loop().call_later(MINUTE_S, self._sum_up)
-        else:
-            self._more[address if address in self._more or len(self._more) < KNOWN else OTHERS] += 1
+        if self._summary_timer is None:
+            self._log.warning("%s: from %s", self._message, address)
+            self._summary_timer = asyncio.get_running_loop().call_later(MINUTE_S, self._log_summary)
+            return
+        is_full = len(self._unlogged_by_address) >= MAX_COUNTED_ADDRESSES
+        if is_full and address not in self._unlogged_by_address:
+            address = OTHERS
+        self._unlogged_by_address[address] += 1
 
-    def _sum_up(self) -> None:
-        self._summing_up = None
-        if self._more:
-            most = [f"{address} ({count})" for address, count in self._more.most_common(NAMED)]
-            rest = [f"{len(self._more) - NAMED} more"] if len(self._more) > NAMED else []
-            self._log.warning(
-                "%s: %d more times within a minute, from %s",
-                self._what,
-                self._more.total(),
-                ", ".join([*most, *rest]),
-            )
-            self._more.clear()
+    def _log_summary(self) -> None:
+        """Log how often it happened since the first line, and from where most often."""
+        self._summary_timer = None
+        counts = self._unlogged_by_address
+        if not counts:
+            return
+        sources = [
+            f"{address} ({count})" for address, count in counts.most_common(MAX_NAMED_ADDRESSES)
+        ]
+        if len(counts) > MAX_NAMED_ADDRESSES:
+            sources.append(f"{len(counts) - MAX_NAMED_ADDRESSES} more")
+        self._log.warning(
+            "%s: %d more times within a minute, from %s",
+            self._message,
+            counts.total(),
+            ", ".join(sources),
+        )
+        counts.clear()

@@ -88,10 +88,12 @@ _COMPILED = [
 
 
 class AccessRule(NamedTuple):
+    """The permission that a request needs, and how the audit log records it."""
+
     permission: Permission
-    action: str = ""
-    target: str = ""
-    is_listed: bool = True
+    action: str = ""  # empty if the request is not audited
+    target: str = ""  # the job, node or other thing that its path names
+    is_listed: bool = True  # False if ``TABLE`` has no entry for it
 
 
 def find_access_rule(method: str, path: str) -> AccessRule:
@@ -100,15 +102,17 @@ def find_access_rule(method: str, path: str) -> AccessRule:
     Paths are matched with the router's own patterns, so that both agree.
     """
     is_page = not path.startswith(f"{API}/")
-    below = path if is_page else path.removeprefix(API)
-    for listed, pattern, (permission, action) in _COMPILED:
-        confirms = is_page and (method, listed) == ("GET", "POST") and CONFIRMATIONS.match(below)
-        if (listed == method or confirms or (listed, method) == ("GET", "HEAD")) and (
-            match := pattern.match(below)
-        ):
-            return AccessRule(
-                permission,
-                "" if confirms else action,
-                (named := match.groupdict()).get("target") or named.get("ref", ""),
-            )
+    unprefixed_path = path if is_page else path.removeprefix(API)
+    may_be_confirmation = is_page and method == "GET" and CONFIRMATIONS.match(unprefixed_path)
+    for rule_method, pattern, (permission, action) in _COMPILED:
+        # A page that asks for confirmation needs the permission of its POST, but changes nothing.
+        is_confirmation = may_be_confirmation and rule_method == "POST"
+        is_head_of_get = method == "HEAD" and rule_method == "GET"
+        if not (rule_method == method or is_confirmation or is_head_of_get):
+            continue
+        match = pattern.match(unprefixed_path)
+        if match:
+            path_params = match.groupdict()
+            target = path_params.get("target") or path_params.get("ref", "")
+            return AccessRule(permission, "" if is_confirmation else action, target)
     return AccessRule(ADMINISTER, is_listed=False)

@@ -28,7 +28,10 @@ CSRF = "keepstep.csrf"  # key in the scope of a request with a session
 
 
 class TicketSigner:
-    """Random ids with an expiry, signed for one ``purpose``."""
+    """Creates and verifies tickets: random ids with an expiry, signed for one ``purpose``.
+
+    Session cookies and login links are such tickets.
+    """
 
     def __init__(self, token: str, purpose: str, lifetime_s: int, clock: WallClock) -> None:
         self._signer = Signer(
@@ -43,22 +46,22 @@ class TicketSigner:
         It keeps the id ``current`` if that belongs to the same token.
         """
         token_id = principal.token.id if principal.token else ""
-        ticket_id = (
-            current
-            if current and ticket_token_id(current) == token_id
-            else f"{secrets.token_hex(16)}{token_id}"
-        )
+        if current and ticket_token_id(current) == token_id:
+            ticket_id = current
+        else:
+            ticket_id = f"{secrets.token_hex(16)}{token_id}"
         # itsdangerous has timestamps too, but refuses those of a replica whose clock is a second
         # ahead.
-        return self._signer.sign(f"{ticket_id}.{self._clock.now() + self._lifetime_s:.0f}").decode()
+        expires_at = self._clock.now() + self._lifetime_s
+        return self._signer.sign(f"{ticket_id}.{expires_at:.0f}").decode()
 
     def read_ticket_id(self, ticket: str) -> str | None:
         """Return the id of ``ticket``, or None if it is forged or has expired."""
         try:
-            name, expiry = self._signer.unsign(ticket).decode().split(".")
+            ticket_id, expires_at = self._signer.unsign(ticket).decode().split(".")
         except BadSignature:
             return None
-        return name if self._clock.now() < int(expiry) else None
+        return ticket_id if self._clock.now() < int(expires_at) else None
 
 
 class SessionManager(TicketSigner):
@@ -67,8 +70,8 @@ class SessionManager(TicketSigner):
     def __init__(self, token: str, clock: WallClock, store: SqlStore) -> None:
         super().__init__(token, "session", SESSION_S, clock)
         self._store = store
-        self._active = set[str]()
-        self._active_since = clock.now()
+        self._verified_sessions = set[str]()
+        self._verified_since = clock.now()
         # Browsers share cookies between the ports of a host, so each server needs its own name.
         self.cookie = f"keepstep-{hmac.digest(token.encode(), b'cookie name', 'sha256').hex()[:8]}"
 
@@ -80,16 +83,21 @@ class SessionManager(TicketSigner):
         return self.read_ticket_id(request.cookies.get(self.cookie, ""))
 
     async def active(self, request: Request) -> str | None:
-        """Like ``read``, but return None if the session has signed out. Raises Unavailable."""
-        if self._clock.now() - self._active_since > RECHECK_S:
-            self._active, self._active_since = set(), self._clock.now()
-        # A late answer must not enter a newer set.
+        """Return the id of the request's session; None if it is invalid or has signed out.
+
+        The database is asked about each session once per ``RECHECK_S``. Raises Unavailable.
+        """
+        if self._clock.now() - self._verified_since > RECHECK_S:
+            self._verified_sessions = set()
+            self._verified_since = self._clock.now()
         session = self.read(request)
-        active = self._active
-        if session is not None and session not in active:
-            if await THREADS.ask(self._store.is_ticket_used, session):
+        # The set may be replaced during the query, and a late answer must not enter the new one.
+        verified_sessions = self._verified_sessions
+        if session is not None and session not in verified_sessions:
+            has_signed_out = await THREADS.ask(self._store.is_ticket_used, session)
+            if has_signed_out:
                 return None
-            active.add(session)
+            verified_sessions.add(session)
         return session
 
     async def use_link(self, link_id: str) -> bool:
@@ -101,12 +109,12 @@ class SessionManager(TicketSigner):
         session = self.read(request)
         if session:
             await THREADS.ask(self._store.use_ticket, session, self._clock.now())
-            self._active = set()
+            self._verified_sessions = set()
 
 
 def ticket_token_id(ticket_id: str) -> str:
     """Return the id of the token behind a ticket; empty for the server's own."""
-    return ticket_id[32:]
+    return ticket_id[32:]  # it follows 32 random hex digits
 
 
 def get_csrf_value(scope: Scope) -> str:
@@ -124,4 +132,7 @@ def is_same_origin(headers: Headers) -> bool:
     """
     if "sec-fetch-site" in headers:  # only sent over TLS and to loopback
         return headers["sec-fetch-site"] == "same-origin"
-    return "origin" in headers and headers["origin"].partition("://")[2] == headers.get("host")
+    if "origin" not in headers:
+        return False
+    _scheme, _, origin_host = headers["origin"].partition("://")
+    return origin_host == headers.get("host")

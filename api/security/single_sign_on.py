@@ -32,10 +32,10 @@ class SignInError(Exception):
 
 
 def _load_authorities() -> ssl.SSLContext:
-    """Return those that the environment names, else the usual ones and the system's.
+    """Return a TLS context with the certificate authorities that the environment names.
 
-    authlib would load them for each request. That stops the whole server for 50 ms, and anyone can
-    send such requests.
+    If it names none, use those of httpx and of the system. authlib would load them for each
+    request. That stops the whole server for 50 ms, and anyone can send such requests.
     """
     context = httpx.create_ssl_context()
     if not any(map(os.environ.get, CERTIFICATES)):
@@ -47,7 +47,7 @@ class OidcProvider:
     """Signs users in through an OpenID Connect provider."""
 
     def __init__(self, settings: ServerSettings) -> None:
-        # Here, because it is slow.
+        # The import is slow, so only a server with single sign-on pays for it.
         from authlib.integrations.starlette_client import OAuth  # type: ignore[import-untyped]
 
         assert settings.oidc_issuer
@@ -71,9 +71,9 @@ class OidcProvider:
         )
 
     def slot(self) -> asyncio.Semaphore:
-        """Return the context for ``begin`` and ``email``.
+        """Return the semaphore to hold during ``begin`` and ``email``, which limits sign-ins.
 
-        Each may hold a socket long after its client has left. Raises Unavailable.
+        Each may hold a socket long after its client has left. Raises Unavailable if none is free.
         """
         if self._slots.locked():
             raise Unavailable(
@@ -113,12 +113,11 @@ class OidcProvider:
             # Checks state, signature, issuer, audience, expiry and nonce.
             token = await self._client.authorize_access_token(request)
             claims: dict[str, Any] = dict(token["userinfo"])
-            if (
-                "email" not in claims
-                and (more := await self._client.userinfo(token=token))["sub"] == claims["sub"]
-            ):
-                claims = dict(more)
-        except Exception as error:  # authlib and its two libraries each have their own
+            if "email" not in claims:  # the ID token lacks it, so ask the userinfo endpoint
+                user_info = await self._client.userinfo(token=token)
+                if user_info["sub"] == claims["sub"]:
+                    claims = dict(user_info)
+        except Exception as error:  # authlib and its two libraries each have their own errors
             raise SignInError(
                 "the provider's answer was not accepted: "
                 f"{str(error)[:200] or type(error).__name__}"
@@ -139,9 +138,10 @@ class OidcCookieMiddleware:
         self._with_cookie = SessionMiddleware(app, secret, name, FLOW_S, SINGLE_SIGN_ON)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        await (
-            self._with_cookie if scope.get("path", "").startswith(SINGLE_SIGN_ON) else self._app
-        )(scope, receive, send)
+        if scope.get("path", "").startswith(SINGLE_SIGN_ON):
+            await self._with_cookie(scope, receive, send)
+        else:
+            await self._app(scope, receive, send)
 
 
 def get_provider(request: Request) -> OidcProvider | None:

@@ -123,13 +123,14 @@ def create_app(
     errors.install_error_handlers(app)
     app.include_router(health.router)
     app.include_router(metrics.router)
-    for router in ROUTERS if jobs else ():
-        app.include_router(
-            router,
-            prefix=PREFIX,
-            dependencies=[Depends(refuse_unknown_params)],
-            responses=errors.error_responses(422),
-        )
+    if jobs:
+        for router in ROUTERS:
+            app.include_router(
+                router,
+                prefix=PREFIX,
+                dependencies=[Depends(refuse_unknown_params)],
+                responses=errors.error_responses(422),
+            )
     docs.install_docs(app)
     if jobs:
         app.include_router(join.machine_router)

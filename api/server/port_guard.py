@@ -21,10 +21,10 @@ WILDCARDS = {"0.0.0.0", "::"}
 IP_FREEBIND = 15  # Linux: bind to an address that this machine lacks
 
 
-def bind_beside_guards(listener: socket.socket, place: tuple[object, ...]) -> None:
+def bind_beside_guards(listener: socket.socket, address: tuple[object, ...]) -> None:
     """Bind to a port that is free or only guarded. Raises OSError."""
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, os.geteuid() == 0)
-    listener.bind(place)
+    listener.bind(address)
     refuse_other_listeners(listener)
 
 
@@ -36,13 +36,15 @@ def refuse_other_listeners(listener: socket.socket) -> None:
     if not listener.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT):
         return
     host, port = listener.getsockname()[:2]
-    places = [
+    listening_addresses = [
         one.laddr for one in psutil.net_connections("tcp") if one.status == psutil.CONN_LISTEN
     ]
-    hosts = [place.ip for place in places if place and place.port == port]
+    hosts = [address.ip for address in listening_addresses if address and address.port == port]
     overlapping = [other for other in hosts if other == host or WILDCARDS & {other, host}]
-    own = listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
-    if len(overlapping) > own:
+    # If our own socket already listens, it is in that list too.
+    is_listening = listener.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+    own_count = 1 if is_listening else 0
+    if len(overlapping) > own_count:
         raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
 
 
@@ -52,8 +54,11 @@ def guard_port(listener: socket.socket) -> Iterator[list[int]]:
 
     Yield the guards' descriptors.
     """
-    own, port = listener.getsockname()[:2]
-    hosts = (own, "127.0.0.1", "::" if own in WILDCARDS else "::1") if os.geteuid() == 0 else ()
+    listener_host, port = listener.getsockname()[:2]
+    hosts = []
+    if os.geteuid() == 0:
+        ipv6_host = "::" if listener_host in WILDCARDS else "::1"
+        hosts = [listener_host, "127.0.0.1", ipv6_host]
     with ExitStack() as stack:
         guards = []
         for host in dict.fromkeys(hosts):
@@ -76,16 +81,16 @@ def guard_port(listener: socket.socket) -> Iterator[list[int]]:
         yield guards
 
 
-def _bind_guard(guard: socket.socket, place: tuple[str, int]) -> None:
+def _bind_guard(guard: socket.socket, address: tuple[str, int]) -> None:
     # Many containers lack ::1, but a job could still listen at ::
     guard.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, True)
     guard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, True)
     try:
-        # If all sockets of a port bind with SO_REUSEADDR, the kernel may skip its check for later
-        # ones.
-        guard.bind(place)
+        # Try without SO_REUSEADDR first. If all sockets of a port bind with it, the kernel may
+        # skip its check for later ones.
+        guard.bind(address)
     except OSError:
-        # To pass the closed connections of an older release.
+        # Closed connections of an older release may still hold the port.
         guard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, True)
-        guard.bind(place)
+        guard.bind(address)
         guard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, False)

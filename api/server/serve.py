@@ -44,8 +44,8 @@ from orchestrator.state_folder import prepare_state_dir
 from workers.system.private_files import private_opener
 
 log = logging.getLogger(__name__)
-SWITCH_S = 0.001
-DATE_S = 1.0
+SWITCH_INTERVAL_S = 0.001
+DATE_HEADER_INTERVAL_S = 1.0
 YOUNG_OBJECTS = 20_000
 COLLECT_S = 120  # between full garbage collections
 DRAIN_S = 2  # to finish responses at shutdown; then followed logs are cut off
@@ -71,15 +71,16 @@ class HttpServer(uvicorn.Server):
         self.stopped_by: int | None = None  # the latest signal
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        """Start to listen, unless another server already does, and then call ``ready``."""
         for listener in sockets or ():
-            _set_port_sharing(listener, True)
-            with _explaining_errors(*listener.getsockname()[:2]):
+            _set_port_sharing(listener, shared=True)
+            with _explain_listen_errors(*listener.getsockname()[:2]):
                 listener.listen(connections.QUEUE)
-                # A server that started at the same time.
+                # Another server may have started at the same time.
                 port_guard.refuse_other_listeners(listener)
         await super().startup(sockets)
         for listener in sockets or ():
-            # asyncio would use its limit for simultaneous accepts here.
+            # asyncio has just set the backlog to its limit of accepts per pass, so raise it again.
             listener.listen(connections.QUEUE)
         self._ready()
 
@@ -95,16 +96,17 @@ class HttpServer(uvicorn.Server):
             self._wake()
 
     async def main_loop(self) -> None:
-        """Wake only to renew the Date header. uvicorn would also look at ``should_exit`` ten times
-        per second.
+        """Sleep until the server must exit, and wake only to renew the Date header.
+
+        uvicorn's own loop would check ``should_exit`` ten times per second.
         """
         loop = asyncio.get_running_loop()
-        due = asyncio.Event()
-        self._wake = partial(loop.call_soon_threadsafe, due.set)
+        wake_up = asyncio.Event()
+        self._wake = partial(loop.call_soon_threadsafe, wake_up.set)
         while not await self.on_tick(0):
-            loop.call_later(DATE_S, due.set)
-            await due.wait()
-            due.clear()
+            loop.call_later(DATE_HEADER_INTERVAL_S, wake_up.set)
+            await wake_up.wait()
+            wake_up.clear()
 
     def capture_signals(self) -> nullcontext[None]:  # type: ignore[override]
         return nullcontext()
@@ -123,28 +125,37 @@ def serve(
 ) -> int | None:
     """Run a server until a signal arrives, and return that signal.
 
-    For other arguments and errors see ``bootstrap.run_control_plane``.
+    ``ready`` is called once the server accepts requests. ``as_service``: systemd runs it. For the
+    other arguments and for errors, see ``bootstrap.run_control_plane``.
     """
     prepare_state_dir(settings.state_dir)
-    servers: list[HttpServer] = []
-    name = server_record.RECONCILER if role is ServerRole.RECONCILER else server_record.SERVER
+    servers: list[HttpServer] = []  # the signal handler finds the server here, once it exists
+    process_name = (
+        server_record.RECONCILER if role is ServerRole.RECONCILER else server_record.SERVER
+    )
     with ExitStack() as stack:
-        stack.enter_context(server_record.hold_state_lock(settings.state_dir, name))
+        stack.enter_context(server_record.hold_state_lock(settings.state_dir, process_name))
         stack.enter_context(_handle_stop_signals(servers))
         if settings.cluster_host:
             resolve_host(settings.cluster_host)
         listener = stack.enter_context(_reserve_port(settings))
         settings = ensure_certificate(settings)
-        _log_to_file(settings.state_dir / f"{name}.log")
-        guards = stack.enter_context(port_guard.guard_port(listener))
-        tls = _tls_options(settings)
-        if not tls:
+        _log_to_file(settings.state_dir / f"{process_name}.log")
+        guard_fds = stack.enter_context(port_guard.guard_port(listener))
+        tls_options = _tls_options(settings)
+        if not tls_options:
             _warn_if_open(listener)
         token = access_token(settings)
-        address = _format_url(settings.host, listener, "https" if tls else "http")
+        address = _format_url(settings.host, listener, "https" if tls_options else "http")
         control = stack.enter_context(
             bootstrap.run_control_plane(
-                settings, role, nodes, gpus_per_node, guards, adopts_storage=adopts_storage, say=say
+                settings,
+                role,
+                nodes,
+                gpus_per_node,
+                guard_fds,
+                adopts_storage=adopts_storage,
+                say=say,
             )
         )
         gate = JoinGate(
@@ -156,13 +167,12 @@ def serve(
         )
 
         def announce() -> None:
+            certificate = (
+                str(settings.tls_certificate.absolute()) if settings.tls_certificate else ""
+            )
             stack.enter_context(
                 server_record.publish_record(
-                    settings.state_dir,
-                    address,
-                    token,
-                    name,
-                    str(settings.tls_certificate.absolute() if settings.tls_certificate else ""),
+                    settings.state_dir, address, token, process_name, certificate
                 )
             )
             ready(address, gate.invite() if settings.cluster_host else None)
@@ -175,14 +185,16 @@ def serve(
             provider=provider,
             join_gate=gate,
         )
-        timer = {"callback_notify": _collect_garbage, "timeout_notify": COLLECT_S}
+        # uvicorn calls this callback at regular intervals.
+        gc_timer = {"callback_notify": _collect_garbage, "timeout_notify": COLLECT_S}
         config = connections.build_uvicorn_config(
-            app, timeout_graceful_shutdown=DRAIN_S, **timer, **tls
+            app, timeout_graceful_shutdown=DRAIN_S, **gc_timer, **tls_options
         )
-        servers.append(HttpServer(config, announce))
+        server = HttpServer(config, announce)
+        servers.append(server)
         stay_responsive()
-        asyncio.run(servers[0].serve(sockets=[listener]))
-    return servers[0].stopped_by
+        asyncio.run(server.serve(sockets=[listener]))
+    return server.stopped_by
 
 
 async def _collect_garbage() -> None:
@@ -204,12 +216,15 @@ def stay_responsive() -> None:
     gc.set_threshold(YOUNG_OBJECTS)
     # A response needs the interpreter lock a dozen times, and may wait this long for the reconciler
     # each time.
-    sys.setswitchinterval(SWITCH_S)
+    sys.setswitchinterval(SWITCH_INTERVAL_S)
 
 
 @contextmanager
 def _handle_stop_signals(servers: list[HttpServer]) -> Iterator[None]:
-    """Stop the server on SIGINT or SIGTERM. Before it runs, raise StartupInterrupt."""
+    """On SIGINT or SIGTERM, stop the server in ``servers``.
+
+    While that list is still empty, the signal raises StartupInterrupt.
+    """
 
     def stop(number: int, _frame: object) -> None:
         if not servers:
@@ -217,11 +232,13 @@ def _handle_stop_signals(servers: list[HttpServer]) -> Iterator[None]:
         servers[0].stopped_by = number
         servers[0].should_exit = True
 
-    before = {number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM)}
+    previous_handlers = {
+        number: signal.signal(number, stop) for number in (signal.SIGINT, signal.SIGTERM)
+    }
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in previous_handlers.items():
             signal.signal(number, handler)
 
 
@@ -231,16 +248,16 @@ def _reserve_port(settings: ServerSettings) -> Iterator[socket.socket]:
 
     This happens first, so that a port in use is reported at once. Raises SettingsError.
     """
-    with _explaining_errors(settings.host, settings.port):
-        family, _, _, _, place = socket.getaddrinfo(
+    with _explain_listen_errors(settings.host, settings.port):
+        family, _, _, _, address = socket.getaddrinfo(
             settings.host, settings.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )[0]
         listener = socket.socket(family, socket.SOCK_STREAM)
-        _set_port_sharing(listener, True)
+        _set_port_sharing(listener, shared=True)
         try:
-            port_guard.bind_beside_guards(listener, place)
+            port_guard.bind_beside_guards(listener, address)
             # Otherwise another user could listen on this port before we do.
-            _set_port_sharing(listener, False)
+            _set_port_sharing(listener, shared=False)
         except OSError:
             listener.close()
             raise
@@ -249,7 +266,7 @@ def _reserve_port(settings: ServerSettings) -> Iterator[socket.socket]:
 
 
 @contextmanager
-def _explaining_errors(host: str, port: int) -> Iterator[None]:
+def _explain_listen_errors(host: str, port: int) -> Iterator[None]:
     try:
         yield
     except OSError as error:
@@ -279,14 +296,15 @@ def _tls_options(settings: ServerSettings) -> dict[str, Any]:
             "give both in PEM format, and the key without a password"
         )
         raise SettingsError(text) from error
-    return {"http": partial(TlsConnection, context, {})}
+    return {"http": partial(TlsConnection, context, handshakes={})}
 
 
 def _warn_if_open(listener: socket.socket) -> None:
-    place = listener.getsockname()[0]
-    if not ip_address(place).is_loopback:
+    """Warn if a server without TLS can be reached from other machines."""
+    host = listener.getsockname()[0]
+    if not ip_address(host).is_loopback:
         warning = (
-            f"the server listens on {place} without TLS, so anyone in this network can read the "
+            f"the server listens on {host} without TLS, so anyone in this network can read the "
             "token. Set tls_certificate, or listen on 127.0.0.1 behind a proxy with TLS: "
             "see docs/how-to/security.md"
         )
@@ -295,9 +313,12 @@ def _warn_if_open(listener: socket.socket) -> None:
 
 
 def _format_url(host: str, listener: socket.socket, scheme: str) -> str:
+    """Return the server's URL for clients. A wildcard host becomes the loopback address."""
     port = listener.getsockname()[1]
-    shown = {"0.0.0.0": "127.0.0.1", "::": "[::1]"}.get(host, f"[{host}]" if ":" in host else host)
-    return f"{scheme}://{shown}:{port}"
+    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)
+    if ":" in host:  # a URL has an IPv6 address in brackets
+        host = f"[{host}]"
+    return f"{scheme}://{host}:{port}"
 
 
 class JsonLineFormatter(JsonFormatter):

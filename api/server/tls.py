@@ -49,14 +49,14 @@ class TlsConnection(SSLProtocol):
         self._http = connections.ClientConnection(**arguments)
         self._handshakes = handshakes
         self._handshake: asyncio.Future[None] = loop.create_future()
-        self._handshake.add_done_callback(self._forget)
+        self._handshake.add_done_callback(self._on_handshake_done)
         super().__init__(loop, self._http, context, self._handshake, server_side=True)
 
     @property
     def max_size(self) -> int:  # type: ignore[override]
-        """Bytes per read.
+        """The most bytes that TLS reads at once.
 
-        ``ClientConnection`` sets that on its transport, where TLS would ignore it.
+        ``ClientConnection`` sets its limit on its own transport, where TLS would ignore it.
         """
         return getattr(self._http.transport, "max_size", HANDSHAKE_BYTES)
 
@@ -64,11 +64,12 @@ class TlsConnection(SSLProtocol):
         self._http.below_tls = transport
         super().connection_made(transport)
         self._handshakes[self._handshake] = transport
+        # Clients that never finish their handshake must not use up the file descriptors.
         if len(self._handshakes) > connections.connection_limit() // 2:
             oldest = next(iter(self._handshakes))
             self._handshakes.pop(oldest).abort()
 
-    def _forget(self, handshake: asyncio.Future[None]) -> None:
+    def _on_handshake_done(self, handshake: asyncio.Future[None]) -> None:
         handshake.exception()  # or asyncio would log each failed one
         self._handshakes.pop(handshake, None)
 
@@ -78,7 +79,8 @@ def ensure_certificate(settings: ServerSettings) -> ServerSettings:
 
     Needs the lock of the state folder. Clients pin the certificate, so it lasts as long as the
     host. Its key is not derived from Ray's token. Every node has that token, and must not be
-    able to pass for the server."""
+    able to pass for the server.
+    """
     if settings.cluster_host is None or settings.tls_certificate is not None:
         return settings
     certificate_path = settings.state_dir / CERTIFICATE_FILE
@@ -90,22 +92,21 @@ def ensure_certificate(settings: ServerSettings) -> ServerSettings:
         replace_private(
             key_path, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         )
-        replace_private(certificate_path, _sign(key, host))
+        replace_private(certificate_path, _create_certificate(key, host))
     return settings.model_copy(update={"tls_certificate": certificate_path, "tls_key": key_path})
 
 
 def _matches_host(path: Path, host: x509.GeneralName) -> bool:
     try:
         certificate = x509.load_pem_x509_certificate(path.read_bytes())
-        return (
-            host
-            in certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-        )
+        names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        return host in names
     except (FileNotFoundError, ValueError, x509.ExtensionNotFound):
         return False
 
 
-def _sign(key: ec.EllipticCurvePrivateKey, host: x509.GeneralName) -> bytes:
+def _create_certificate(key: ec.EllipticCurvePrivateKey, host: x509.GeneralName) -> bytes:
+    """Return a self-signed certificate for ``host``, in PEM format."""
     builder = x509.CertificateBuilder().serial_number(x509.random_serial_number())
     builder = builder.issuer_name(_NAME).subject_name(_NAME).public_key(key.public_key())
     builder = builder.not_valid_before(_VALID_FROM).not_valid_after(_VALID_UNTIL)

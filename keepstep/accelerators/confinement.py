@@ -12,69 +12,69 @@ from keepstep.accelerators.vendors import NO_GPUS, NUMBERING, VISIBILITY, listed
 GPU_VARIABLES = frozenset({*VISIBILITY, *NUMBERING})
 # With these, the numbers of the job's GPUs would mean other GPUs.
 _RENUMBERING = GPU_VARIABLES - NO_GPUS.keys()
-# Of Intel and OpenCL, which have no vendor's row.
+# These select GPUs for Intel's runtimes and OpenCL, which have no row in ``VENDORS``.
 _OTHER_SELECTORS = ("ONEAPI_DEVICE_SELECTOR", "ZE_AFFINITY_MASK", "GPU_DEVICE_ORDINAL")
-_NONE = ("", "-1")
+_NO_GPU_VALUES = ("", "-1")
 
 
-def assigned_gpus(gpus: int, node: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that list the ``gpus`` GPUs of a job.
-
-    ``node``: the environment of its agent.
-    """
-    if not gpus:
+def assigned_gpus(gpu_count: int, agent_env: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment variables that list the GPUs that Ray gave to a job's agent."""
+    if not gpu_count:
         return dict(NO_GPUS)  # Ray hides no GPU from an actor that has none
     # Ray's order is random, so a local rank would get another GPU in each attempt.
     return {
-        name: ",".join(sorted(node[name].split(","), key=lambda gpu: (len(gpu), gpu)))
+        name: ",".join(sorted(agent_env[name].split(","), key=lambda gpu: (len(gpu), gpu)))
         for name in NO_GPUS
-        if name in node
+        if name in agent_env
     }
 
 
 def confine_variables(
-    of_job: Mapping[str, str], gpus: int, node: Mapping[str, str]
+    job_env: Mapping[str, str], gpu_count: int, agent_env: Mapping[str, str]
 ) -> dict[str, str]:
     """Return a job's variables, changed so that they choose only among its own GPUs."""
-    ignored = _RENUMBERING | (node.keys() & _OTHER_SELECTORS)
-    confined = {name: value for name, value in of_job.items() if name not in ignored}
-    assigned = assigned_gpus(gpus, node)
+    ignored = _RENUMBERING | (agent_env.keys() & _OTHER_SELECTORS)
+    confined = {name: value for name, value in job_env.items() if name not in ignored}
+    assigned = assigned_gpus(gpu_count, agent_env)
     if assigned:  # else the job sees all GPUs anyway
-        own = _split(listed_gpus(assigned))
+        own_gpus = _split_gpu_list(listed_gpus(assigned))
         for name in confined.keys() & NO_GPUS.keys():
-            confined[name] = ",".join(_choose(_split(confined[name]), own)) or NO_GPUS[name]
+            chosen_gpus = _choose_gpus(_split_gpu_list(confined[name]), own_gpus)
+            confined[name] = ",".join(chosen_gpus) or NO_GPUS[name]
     return confined
 
 
-def confinement_caveat(of_job: Mapping[str, str], gpus: int) -> str:
-    """Return what the submitter should know if a variable will not have the effect that it asks
-    for; else an empty text.
+def confinement_caveat(job_env: Mapping[str, str], gpu_count: int) -> str:
+    """Return a warning for the submitter if KeepStep will override one of the job's GPU variables.
+
+    Return an empty text if all of them will work as written.
     """
-    positions = set(map(str, range(gpus)))
-    for name, value in of_job.items():
+    positions = set(map(str, range(gpu_count)))
+    for name, value in job_env.items():
         if name in _RENUMBERING and value != NUMBERING.get(name):
             return (
                 f"KeepStep ignores {name}, because it could select the GPUs of other jobs. "
                 f"Use {' or '.join(NO_GPUS)}"
             )
-        if name in NO_GPUS and not positions.issuperset(_split(value)):
+        if name in NO_GPUS and not positions.issuperset(_split_gpu_list(value)):
             return (
                 f"{name} only chooses among the job's own GPUs, counted from 0. "
-                f"For more than {gpus}, raise resources.gpus_per_node"
+                f"For more than {gpu_count}, raise resources.gpus_per_node"
             )
     return ""
 
 
-def _split(listed: str) -> list[str]:
-    return [name for name in map(str.strip, listed.split(",")) if name not in _NONE]
+def _split_gpu_list(listed: str) -> list[str]:
+    return [name for name in map(str.strip, listed.split(",")) if name not in _NO_GPU_VALUES]
 
 
-def _choose(wanted: list[str], own: list[str]) -> list[str]:
-    """``wanted``: names of own GPUs, or else positions among them.
+def _choose_gpus(wanted: list[str], own_gpus: list[str]) -> list[str]:
+    """Return those of the job's own GPUs that a variable asks for.
 
-    If none fits, return all, or the job would train on the CPU.
+    ``wanted`` has either names from ``own_gpus``, or positions in that list. If none of them fits,
+    return all own GPUs, because the job would otherwise train on the CPU.
     """
-    if set(wanted) <= set(own):
+    if set(wanted) <= set(own_gpus):
         return wanted
-    by_position = {str(position): gpu for position, gpu in enumerate(own)}
-    return [by_position[position] for position in wanted if position in by_position] or own
+    by_position = {str(position): gpu for position, gpu in enumerate(own_gpus)}
+    return [by_position[position] for position in wanted if position in by_position] or own_gpus

@@ -12,6 +12,7 @@ PORTABLE = 1
 
 
 def lock_pages(address: int, size: int) -> None:
+    """Page-lock ``size`` bytes of host memory, so that GPUs can copy to it directly."""
     cuda = sys.modules["torch"].cuda
     code = int(cuda.cudart().cudaHostRegister(address, size, PORTABLE))
     if code:

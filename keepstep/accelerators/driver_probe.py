@@ -10,17 +10,26 @@ import sys
 
 
 def query_gpu_count(library: str, *functions: str) -> str:
+    """Return the number of GPUs as text, the driver's error, or "" if the library is missing.
+
+    ``functions`` names three of the library's C functions, such as cuInit, cuDeviceGetCount and
+    cuGetErrorString. They return 0 on success.
+    """
     try:
-        start, count, describe = (getattr(ctypes.CDLL(library), name) for name in functions)
+        init, count_gpus, describe_error = (
+            getattr(ctypes.CDLL(library), name) for name in functions
+        )
     except (OSError, AttributeError):
         return ""
-    found = ctypes.c_int()
-    text = ctypes.c_char_p()
-    code = start(0) or count(ctypes.byref(found))
+    gpu_count = ctypes.c_int()
+    error_text = ctypes.c_char_p()
+    code = init(0)
+    if not code:
+        code = count_gpus(ctypes.byref(gpu_count))
     if code:
-        describe(code, ctypes.byref(text))
-        return f"error {code}: {(text.value or b'no description').decode()}"
-    return str(found.value)
+        describe_error(code, ctypes.byref(error_text))
+        return f"error {code}: {(error_text.value or b'no description').decode()}"
+    return str(gpu_count.value)
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ class GpuFault(IntEnum):
 class ErrorText(NamedTuple):
     text: str
     fault: GpuFault
-    code: int | None = None  # for which the source returns the text
+    code: int | None = None  # the library's error code that has this text
 
 
 class ErrorTextSource(NamedTuple):
@@ -203,8 +203,8 @@ KEEPSTEP = ErrorTextSource(
     "keepstep/frameworks/gpu_presence.py", "", _texts(GpuFault.HARDWARE, NODE_LACKS_GPUS)
 )
 
-# Parts of the lines with which a library ends a process.
-# After it loses one peer, on the unfinished write to another.
+# The rest are parts of the lines with which a library ends a process.
+# Gloo aborts after it loses one peer, on the unfinished write to another.
 ABORTED_BY_GLOO = "throwing an instance of 'gloo::IoException'"
 _ABORTS = (
     "watchdog thread terminated with exception: ",

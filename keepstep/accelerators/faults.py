@@ -9,7 +9,7 @@ from keepstep.accelerators.error_texts import GpuFault
 from keepstep.accelerators.vendors import VENDORS
 
 _SOURCES = dict.fromkeys(source for vendor in VENDORS for source in vendor.errors)
-_ROWS = sorted(
+_ERRORS_BY_PRIORITY = sorted(
     (
         (row, re.compile(source.before + re.escape(row.text)))
         for source in _SOURCES
@@ -21,14 +21,16 @@ _ROWS = sorted(
 
 class GpuFaultMatch(NamedTuple):
     fault: GpuFault
-    text: str  # of the row
-    line: str  # that contains it
+    text: str  # the known error text that matched
+    line: str  # the whole line that contains it
 
 
 def find_fault(text: str) -> GpuFaultMatch | None:
     """Return the error in ``text`` that explains the others, or None if it has no known one."""
-    for row, pattern in _ROWS:
-        for line in text.splitlines() if row.text in text else ():
-            if row.text in line and pattern.search(line):
-                return GpuFaultMatch(row.fault, row.text, line.strip())
+    for error, pattern in _ERRORS_BY_PRIORITY:
+        if error.text not in text:
+            continue
+        for line in text.splitlines():
+            if error.text in line and pattern.search(line):
+                return GpuFaultMatch(error.fault, error.text, line.strip())
     return None

@@ -20,12 +20,14 @@ def configures_interface(
 
     ``in_container``: the process does not see the node's own files.
     """
-    named = env.get("NCCL_CONF_FILE")
-    files = [folder / named] if named else []
+    custom_file = env.get("NCCL_CONF_FILE")
+    files = [folder / custom_file] if custom_file else []
     if not in_container:
         files.append(Path("/etc/nccl.conf"))
-        with contextlib.suppress(KeyError):  # NCCL ignores HOME, and a user may have no entry
-            files += [] if named else [Path(pwd.getpwuid(os.getuid()).pw_dir, ".nccl.conf")]
+        if not custom_file:
+            with contextlib.suppress(KeyError):  # the user may have no entry in /etc/passwd
+                home = pwd.getpwuid(os.getuid()).pw_dir  # NCCL ignores HOME
+                files.append(Path(home, ".nccl.conf"))
     for file in filter(os.path.isfile, files):
         with contextlib.suppress(OSError), file.open(errors="replace") as lines:
             if any(line.startswith("NCCL_SOCKET_IFNAME=") for line in lines):

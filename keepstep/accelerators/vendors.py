@@ -25,15 +25,15 @@ class GpuVendor:
     visible: str  # the variable that lists them
     none_visible: str  # its value for no GPU
     also_visible: tuple[str, ...] = ()  # other variables that hide GPUs
-    takes_uuids: bool = False  # in ``visible``, in every version
+    takes_uuids: bool = False  # every version accepts UUIDs in the ``visible`` variable
     # Variables that make programs number the GPUs as the probe does.
     numbering: tuple[tuple[str, str], ...] = ()
 
     # -- the runtime in a rank
     # A library, and its functions that start it, count GPUs and describe an error.
     driver: tuple[str, str, str, str]
-    # Only a started runtime keeps it open. None: counting GPUs fails before the start, and starts
-    # nothing.
+    # A device file that only a started runtime keeps open. It is None if we can count GPUs instead:
+    # that call fails before the start, and starts nothing.
     runtime_file: str | None = None
     queues: str  # the variable that limits the hardware queues of a process
     # Page-lock host memory, given its address and size in bytes. Raises RuntimeError. On ROCm,
@@ -69,7 +69,7 @@ NVIDIA = GpuVendor(
     aborts=texts.CUDA_ABORTS,
     probe="nvml",
     kernel_module="nvidia",
-    # The last one under Windows.
+    # /dev/dxg is the device under Windows (WSL).
     driver_files=("/dev/nvidiactl", "/proc/driver/nvidia", "/dev/dxg"),
     logs_xids=True,
 )
@@ -105,14 +105,18 @@ def detect_vendor() -> GpuVendor | None:
 
     The first row wins: AMD's driver also serves the graphics of its CPUs.
     """
-    return next(
-        (vendor for vendor in VENDORS if any(map(os.path.exists, vendor.driver_files))), None
-    )
+    for vendor in VENDORS:
+        if any(map(os.path.exists, vendor.driver_files)):
+            return vendor
+    return None
 
 
 def listed_gpus(env: Mapping[str, str]) -> str:
     """Return the list of GPUs in any vendor's variable. Empty if none of them lists a GPU."""
-    return next((env[name] for name, none in NO_GPUS.items() if env.get(name, none) != none), "")
+    for name, no_gpu_value in NO_GPUS.items():
+        if env.get(name, no_gpu_value) != no_gpu_value:
+            return env[name]
+    return ""
 
 
 def identify_gpus(vendor: GpuVendor, env: Mapping[str, str]) -> tuple[str, ...]:

@@ -19,17 +19,17 @@ def describe_old_code(retry: Job) -> str | None:
 
     Return None if it has no code, or if the current folder has the same.
     """
-    bundle = retry["spec"]["bundle"]
-    if bundle is None:
+    job_sha256 = retry["spec"]["bundle"]
+    if job_sha256 is None:
         return None
-    local = _hash_current_folder(retry["spec"]["command"])
-    if local == bundle:
+    local_sha256 = _hash_current_folder(retry["spec"]["command"])
+    if local_sha256 == job_sha256:
         return None
     start_over = (
         f"run `keepstep cancel {retry['id']}`, then repeat the retry as `keepstep retry "
         f"{retry['parent']} --working-dir"
     )
-    if local is None:
+    if local_sha256 is None:  # the current folder is probably not the job's
         return f"the retry runs the job's old code. If you have changed it, {start_over} FOLDER`"
     return (
         "warning: this folder differs from the job's upload, and the retry runs the old code. "
@@ -50,9 +50,9 @@ def describe_old_settings(retry: Job) -> str:
 
 
 def _hash_current_folder(command: list[str]) -> str | None:
-    """Return the SHA-256 of the folder as a bundle.
+    """Return the SHA-256 that the current folder has as a bundle, or None if it cannot be packed.
 
-    None if it has no file of ``command``: it could be any folder, of any size.
+    A folder without any file of ``command`` is not packed: it could be any folder, of any size.
     """
     if not any(os.path.isfile(word) for word in command if not os.path.isabs(word)):
         return None

@@ -82,14 +82,15 @@ class ProgramCommand(TyperCommand):
     """A command whose last argument is a program with its arguments."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Insert `--` before the user's program, so that its options are not parsed as ours."""
         options = [param for param in self.params if isinstance(param, TyperOption)]
         takes_value = {name: not option.is_flag for option in options for name in option.opts}
         takes_value["--help"] = False  # but not -h, because of `df -h`
-        leading_arguments = len(self.params) - len(options) - 1
-        words, taken = insert_separator(args, takes_value, leading_arguments)
-        if taken:
+        leading_arguments = len(self.params) - len(options) - 1  # all but the program itself
+        words, taken_options = insert_separator(args, takes_value, leading_arguments)
+        if taken_options:
             show.print_remark(
-                f"warning: KeepStep takes {', '.join(taken)} for itself. "
+                f"warning: KeepStep takes {', '.join(taken_options)} for itself. "
                 "To pass options to your program, put `--` before it"
             )
         return super().parse_args(ctx, words)
@@ -98,51 +99,54 @@ class ProgramCommand(TyperCommand):
 def insert_separator(
     words: list[str], takes_value: Mapping[str, bool], leading_arguments: int
 ) -> tuple[list[str], list[str]]:
-    """Return ``words`` with `--` before the program if it has options, and the options that we take
-    although they follow it.
+    """Insert `--` before the user's program in ``words``, if the program has options.
 
-    ``takes_value``: our options by name. ``leading_arguments``: how many come before the program,
-    such as JOB.
+    Return the new words, and the options that we take for ourselves although they follow the
+    program. ``takes_value``: our options by name. ``leading_arguments``: how many arguments come
+    before the program, such as JOB.
+
     Raises BadInput if our options are mixed with the program's words, because a script may have its
     own `--gpus` or `-d`.
     """
     argument_positions: list[int] = []
-    later_options: list[str] = []
-    has_later_argument = False
+    options_after_program: list[str] = []
+    has_argument_after_option = False
     remaining = enumerate(words)
     for position, word in remaining:
         if word == "--":
             break
         if word == "-" or not word.startswith("-"):
             argument_positions.append(position)
-            has_later_argument = bool(later_options)
+            has_argument_after_option = bool(options_after_program)
         elif len(argument_positions) > leading_arguments:
-            later_options.append(word.partition("=")[0])
+            options_after_program.append(word.partition("=")[0])
         if takes_value.get(word):
-            next(remaining, None)
-    ours = [name for name in later_options if name in takes_value]
-    if ours == later_options and not has_later_argument:
-        return words, ours
-    start = argument_positions[leading_arguments]
-    if ours:
+            next(remaining, None)  # skip the option's value
+    our_options = [name for name in options_after_program if name in takes_value]
+    # If only our own options follow, at the very end, the program has none and needs no `--`.
+    if our_options == options_after_program and not has_argument_after_option:
+        return words, our_options
+    program_position = argument_positions[leading_arguments]
+    if our_options:
         raise BadInput(
-            f"{ours[0]}: could be for KeepStep or for your program. "
-            f"Put KeepStep's options first, then `-- {words[start]} ...`"
+            f"{our_options[0]}: could be for KeepStep or for your program. "
+            f"Put KeepStep's options first, then `-- {words[program_position]} ...`"
         )
-    return [*words[:start], "--", *words[start:]], []
+    return [*words[:program_position], "--", *words[program_position:]], []
 
 
 def suggest_command(word: str, summaries: Mapping[str, str]) -> str | None:
     """Return the command that ``word`` misspells, or else the first one whose summary has that
     word.
     """
-    # `export` is not a typo of `report`.
+    # Compare only names with the same first letter, or `export` would be a typo of `report`.
     same_initial = [name for name in summaries if name[:1] == word[:1]]
     misspelled = get_close_matches(word, same_initial, n=1, cutoff=0.75)
     described = [
         name for name, summary in summaries.items() if word in re.findall(r"\w+", summary.lower())
     ]
-    return next(iter(misspelled + described), None)
+    candidates = misspelled + described
+    return candidates[0] if candidates else None
 
 
 class SectionedGroup(TyperGroup):
@@ -265,16 +269,17 @@ def add_server_commands() -> bool:
     """Add the commands of keepstep[server] to ``app``. Return False if it is not installed."""
     from importlib.metadata import entry_points
 
-    found = entry_points(group="keepstep.commands")
-    for entry in found:
+    entries = entry_points(group="keepstep.commands")
+    for entry in entries:
         entry.load()(app)
-    return bool(found)
+    return bool(entries)
 
 
 def _choose_app(word: str) -> typer.Typer:
-    """Return an app for the first word.
+    """Return an app that has only the command ``word``, or else the full app.
 
-    Building all commands takes a tenth of a second, and so does the search for the server's.
+    That saves time: building all commands takes a tenth of a second, and so does the search for
+    the server's commands.
     """
     narrowed = copy(app)
     narrowed.registered_commands = [
@@ -317,28 +322,24 @@ def main() -> None:
     atexit.register(gc.freeze)  # or Python would scan all modules for garbage when it exits
     as_json = "--json" in takewhile(lambda word: word != "--", sys.argv)
     try:
-        chosen = _choose_app("".join(sys.argv[1:2]))
-        sys.exit(chosen(standalone_mode=not as_json))
+        chosen_app = _choose_app(sys.argv[1] if len(sys.argv) > 1 else "")
+        # In standalone mode, typer prints usage errors itself, as text.
+        sys.exit(chosen_app(standalone_mode=not as_json))
     except ClientError as error:
-        _fail(error, as_json)
+        _exit_with_error(error, as_json)
     except UsageError as error:
-        option = getattr(error, "param", None)  # of a value that cannot be used
-        _fail(
-            BadInput(
-                f"{option.opts[0]}: {error.message}"
-                if option and error.message
-                else error.format_message()
-            ),
-            as_json,
-        )
+        option = getattr(error, "param", None)  # it is set if an option has a bad value
+        if option and error.message:
+            message = f"{option.opts[0]}: {error.message}"
+        else:
+            message = error.format_message()
+        _exit_with_error(BadInput(message), as_json)
     except OSError as error:
-        _fail(
-            BadInput(f"{error.filename}: {error.strerror}" if error.filename else str(error)),
-            as_json,
-        )
+        message = f"{error.filename}: {error.strerror}" if error.filename else str(error)
+        _exit_with_error(BadInput(message), as_json)
 
 
-def _fail(error: ClientError, as_json: bool) -> None:
+def _exit_with_error(error: ClientError, as_json: bool) -> None:
     if as_json:
         show.print_json(error.problem, sys.stderr)
     else:

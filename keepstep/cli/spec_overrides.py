@@ -18,7 +18,7 @@ from keepstep.client.submission.yaml_text import RestrictedYamlLoader, explain_y
 from keepstep.common.validation.duplicate_keys import TWICE
 from keepstep.common.validation.env_expansion import escape_dollars
 
-FORM = "must have the form FIELD=VALUE, such as env.LR=1e-4 or checkpoint.every_steps=50"
+WRONG_FORM = "must have the form FIELD=VALUE, such as env.LR=1e-4 or checkpoint.every_steps=50"
 # PyYAML reads such a number as text if it lacks a point or a sign.
 NUMBER = re.compile(r"[-+]?\d+(\.\d*)?[eE][-+]?\d+")
 # The fields of a job spec that hold text. A test compares them with the server's spec.
@@ -73,7 +73,7 @@ def parse_changes(settings: Iterable[str]) -> dict[str, Any]:
     for setting in settings:
         name, equals, text = setting.partition("=")
         try:
-            value = _parse_value(name, text) if equals else _from_environment(name)
+            value = _parse_value(name, text) if equals else _read_from_environment(name)
         except ValueError as error:
             problems.append(f"{name or '--set'}: {error}")
             continue
@@ -85,13 +85,13 @@ def parse_changes(settings: Iterable[str]) -> dict[str, Any]:
     return changes
 
 
-def _from_environment(name: str) -> str:
+def _read_from_environment(name: str) -> str:
     """Read the value of `--set secrets.TOKEN` from the environment, which keeps it out of the shell
     history.
     """
     section, dot, variable = name.partition(".")
     if section not in ("env", "secrets") or not dot:
-        raise ValueError(FORM)
+        raise ValueError(WRONG_FORM)
     if variable not in os.environ:
         raise ValueError(
             f"has no value, and the environment variable {variable} is not set; "
@@ -113,23 +113,27 @@ def _find_text_type(name: str) -> type | None:
 
 
 def _parse_value(name: str, text: str) -> Any:
+    """Parse the text of `--set NAME=TEXT` as the type of that field. Raises ValueError."""
     if not name:
-        raise ValueError(FORM)
-    kind = _find_text_type(name)
+        raise ValueError(WRONG_FORM)
+    text_type = _find_text_type(name)
+    # A command that is not a YAML list is a command line.
     if name == "command" and not text.lstrip().startswith("["):
         return text
-    if kind is str and text != "null" and not QUOTED.fullmatch(text):
+    # Text stays as it is written, unless it is null or in quotes.
+    if text_type is str and text != "null" and not QUOTED.fullmatch(text):
         return text
     try:
-        value = yaml.load(text, RestrictedYamlLoader if kind is None else _TextLoader)
+        value = yaml.load(text, RestrictedYamlLoader if text_type is None else _TextLoader)
     except yaml.YAMLError as error:
-        if kind is str:
+        if text_type is str:
             return text
         raise ValueError(
             "is not valid YAML; quote text that has special characters "
             f"({explain_yaml_error(error)})"
         ) from None
-    if isinstance(value, str) and kind is None and NUMBER.fullmatch(value):
+    # PyYAML reads a number such as 1e4 as text.
+    if isinstance(value, str) and text_type is None and NUMBER.fullmatch(value):
         number = float(value)
         return int(number) if number.is_integer() else number
     return value

@@ -60,33 +60,28 @@ def export_job(
     job: str,
     step: int | Literal["latest"] | None,
     output: Path,
-    choice: ExportOptions,
+    options: ExportOptions,
 ) -> ExportResult:
     """Download a job's checkpoint next to ``output``, export from it, and delete it.
 
     Raises BadInput and the errors of the client.
     """
     with _as_bad_input():
-        target = resolve_export_path(output, choice.part, choice.format)
-    # A name may soon mean another job.
+        target = resolve_export_path(output, options.part, options.format)
+    # Use the id from here on, because a name may soon mean another job.
     job = client.get(job)["id"]
     notes = []
     if step is None or step == "latest":
-        listed = client.checkpoints(job)
-        # A step's newest counts.
-        is_usable = {
-            found["step"]: not (found["problem"] or found["ruined"]) for found in reversed(listed)
-        }
-        step = next((found["step"] for found in listed if is_usable[found["step"]]), None)
+        checkpoints = client.checkpoints(job)
+        step = _find_newest_usable_step(checkpoints)
         if step is None:
             raise BadInput(
                 f"job {job} has no checkpoint that is intact and free of NaN; "
                 f"run `keepstep checkpoints {job}` to list them"
             )
-        if step != listed[0]["step"]:
-            notes.append(
-                f"step {listed[0]['step']} is damaged or ruined by NaN, so you get step {step}"
-            )
+        newest_step = checkpoints[0]["step"]
+        if step != newest_step:
+            notes.append(f"step {newest_step} is damaged or ruined by NaN, so you get step {step}")
     with make_scratch_folder(target) as scratch:
         try:
             tar = client.download_checkpoint(job, step, scratch)
@@ -96,17 +91,31 @@ def export_job(
                 f"checkpoints verify {job} {step}`"
             )
             raise ServerDown(text, error.nothing_listens) from error
-        done = export_file(tar, output, choice)
-    return done | {"warnings": notes + done["warnings"]}
+        result = export_file(tar, output, options)
+    return result | {"warnings": notes + result["warnings"]}
 
 
-def export_file(checkpoint: Path, output: Path, choice: ExportOptions) -> ExportResult:
+def _find_newest_usable_step(newest_first: Sequence[Checkpoint]) -> int | None:
+    """Return the newest step whose checkpoint is intact and free of NaN, or None."""
+    is_usable_by_step: dict[int, bool] = {}
+    for checkpoint in newest_first:
+        is_usable = not (checkpoint["problem"] or checkpoint["ruined"])
+        # If a step has several checkpoints, only its newest counts.
+        is_usable_by_step.setdefault(checkpoint["step"], is_usable)
+    for step, is_usable in is_usable_by_step.items():
+        if is_usable:
+            return step
+    return None
+
+
+def export_file(checkpoint: Path, output: Path, options: ExportOptions) -> ExportResult:
     """Export from a tar or a folder. Raises BadInput, OSError."""
     with _as_bad_input(), warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", CheckpointWarning)
-        loaded = load(checkpoint, stage=choice.stage, rank=choice.rank)
-        path = loaded.export(output, choice.part, choice.format)
-    size = sum(file.stat().st_size for file in (path.iterdir() if path.is_dir() else [path]))
+        loaded = load(checkpoint, stage=options.stage, rank=options.rank)
+        path = loaded.export(output, options.part, options.format)
+    written_files = path.iterdir() if path.is_dir() else [path]
+    size = sum(file.stat().st_size for file in written_files)
     notes = [str(warning.message) for warning in caught if warning.category is CheckpointWarning]
     return ExportResult(
         path=str(path),

@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 FINAL = frozenset({"SUCCEEDED", "FAILED", "CANCELLED"})
 POLL_S = 0.5
 RECONNECT_S = 1.0
-CheckpointStep = int | Literal["latest"]  # the latest is the newest intact one
+CheckpointStep = int | Literal["latest"]  # "latest" is the newest intact checkpoint
 
 
 class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
@@ -103,12 +103,15 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     def plan(self, job: Mapping[str, Any] | Path | str | LoadedJobSpec) -> Plan:
         """Check a job and its code, and return where it would run now, or why it would wait.
 
-        The server stores nothing. As ``submit``.
+        The server stores nothing. The argument and the errors are those of ``submit``.
         """
         return cast("Plan", self._post_job("/jobs/plan", _read_job(job), key=None))
 
     def _post_job(self, path: str, job: LoadedJobSpec, key: str | None) -> Any:
-        """Post a job spec, together with its code unless the server has that."""
+        """Post a job spec, together with its code unless the server already has that.
+
+        ``key`` is the request's Idempotency-Key.
+        """
         if job.upload is None:
             return self._server.post(path, job.spec, key, idempotent=True)
         from keepstep.client.submission.bundle import pack_survey
@@ -133,7 +136,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     ) -> Job:
         """Run an ended job again, as a new job that starts from its newest checkpoint.
 
-        While that one is active, the same call returns it.
+        While that retry is active, the same call returns it again.
 
         ``step``: the checkpoint to start from. ``changes``: new values for the spec by dotted name,
         such as ``{"env.LR": "1e-4"}``; None removes an entry of env, secrets, labels, inputs or
@@ -149,8 +152,8 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
             working_dir = job_file.survey_working_dir(working_dir)
         if working_dir is not None:
             changed |= self._upload_code(working_dir)
-        asked = {"step": step, "set": changed, "command": None if command is None else [*command]}
-        body = {name: value for name, value in asked.items() if value is not None}
+        fields = {"step": step, "set": changed, "command": None if command is None else [*command]}
+        body = {name: value for name, value in fields.items() if value is not None}
         return cast("Job", self._server.post(_job_path(job, "retry"), body, key=uuid.uuid4().hex))
 
     def _upload_code(self, code: FolderSurvey) -> dict[str, Any]:
@@ -180,14 +183,14 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         or study is one item. ``member_of``: return its members instead. ``user``: only the jobs
         that this user submitted.
         """
-        wanted = {
+        filters = {
             "state": state,
             "project": project,
             "member_of": member_of,
             "user": user,
             "label": [*labels] or None,
         }
-        jobs = self._server.every("/jobs", limit=min(limit or PAGE, PAGE), **wanted)
+        jobs = self._server.every("/jobs", limit=min(limit or PAGE, PAGE), **filters)
         return [*islice(jobs, limit)]
 
     def get(self, job: str) -> Job:
@@ -196,15 +199,15 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
     def attempts(self, job: str) -> Sequence[Attempt]:
         """Return the placements of a job, in order."""
-        return self._all(job, "attempts")
+        return self._list_all(job, "attempts")
 
     def ranks(self, job: str) -> Sequence[Rank]:
         """Return the training processes of a job's newest attempt."""
-        return self._all(job, "ranks")
+        return self._list_all(job, "ranks")
 
     def incidents(self, job: str) -> Sequence[Incident]:
         """Return the failures of a job and how each was recovered, oldest first."""
-        return self._all(job, "incidents")
+        return self._list_all(job, "incidents")
 
     def incident(self, job: str, attempt: int, generation: int) -> IncidentCost:
         """Return the incident in which this generation failed, with its cost."""
@@ -215,10 +218,11 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
     def events(self, job: str) -> Sequence[Event]:
         """Return the history of a job, oldest first."""
-        return self._all(job, "events")
+        return self._list_all(job, "events")
 
-    def _all(self, job: str, what: str) -> Sequence[Any]:
-        return [*self._server.every(_job_path(job, what), limit=PAGE)]
+    def _list_all(self, job: str, resource: str) -> Sequence[Any]:
+        """Return the items of all pages of a job's list, such as "attempts"."""
+        return [*self._server.every(_job_path(job, resource), limit=PAGE)]
 
     # Metrics
 
@@ -326,10 +330,11 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         """Yield output while it is written, until the job has ended. Arguments as for ``logs``.
 
         Events of kind ``log`` have ``attempt``, ``generation``, ``rank``, ``at`` (UTC, or None) and
-        ``text`` in ``data``; a text that ends with a carriage return is a progress bar that the
-        next one replaces. Kind ``job`` has the job's ``state`` and ``reason`` when they change,
-        kind ``end`` the last ones. Waits for a server that is away; ``on_outage`` is called once
-        each time.
+        ``text`` in ``data``. A text that ends with a carriage return is a progress bar that the
+        next one replaces. Events of kind ``job`` have the job's ``state`` and ``reason`` when they
+        change, and the event of kind ``end`` has the final ones.
+
+        It waits for a server that is down, and calls ``on_outage`` once per outage.
         """
         return self._follow(
             job, "logs", on_outage, follow=True, rank=rank, generation=generation, tail=tail
@@ -338,42 +343,48 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     def follow_events(
         self, job: str | Job, on_outage: Callable[[ServerDown], None] | None = None
     ) -> Iterator[StreamEvent]:
-        """Yield the history of a job while it grows: kind ``event`` with the fields of ``events``,
-        at last ``end``.
+        """Yield the history of a job while it grows, until the job has ended.
 
-        As ``follow_logs``.
+        Events of kind ``event`` have the fields that ``events`` returns. The last one is of kind
+        ``end``. It handles outages like ``follow_logs``.
         """
         return self._follow(job, "events", on_outage)
 
     def _follow(
         self,
         job: str | Job,
-        what: str,
+        resource: str,
         on_outage: Callable[[ServerDown], None] | None,
-        **wanted: Any,
+        **query: Any,
     ) -> Iterator[StreamEvent]:
-        path = _job_path(self._known(job)["id"], what)  # a name may mean another job after a while
-        since: str | None = None
-        away = False
+        """Yield the events of a job's "logs" or "events", and reconnect until the job has ended."""
+        # Use the id, because a name may mean another job after a while.
+        path = _job_path(self._as_job(job)["id"], resource)
+        last_event_id: str | None = None
+        is_in_outage = False
         while True:
             try:
-                for event in self._server.follow(path, since, **wanted):
-                    away = False
-                    since = event.id or since
+                for event in self._server.follow(path, last_event_id, **query):
+                    is_in_outage = False
+                    last_event_id = event.id or last_event_id
                     yield event
                     if event.kind == "end":
                         return
-                # A server that ends cuts its streams, and one whose database is away ends them.
+                # The stream ended before the job did. That happens if the server's database is
+                # down. A server that shuts down cuts its streams instead.
                 pause_s = RECONNECT_S
             except ServerDown as error:
-                if not away and on_outage is not None:
+                if not is_in_outage and on_outage is not None:
                     on_outage(error)
-                away, pause_s = True, error.after_s
+                is_in_outage = True
+                pause_s = error.after_s
             time.sleep(pause_s)
 
-    def _known(self, job: str | Job) -> Job:
-        """A job that ``submit`` returned is not asked for again, because an outage must not look
-        like a refused submit.
+    def _as_job(self, job: str | Job) -> Job:
+        """Fetch a job by its id or name, or return the given job as it is.
+
+        A job that ``submit`` returned is not fetched again, because an outage at that moment must
+        not look like a refused submit.
         """
         return self.get(job) if isinstance(job, str) else job
 
@@ -394,21 +405,21 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         TimeoutError.
         """
         deadline = None if timeout is None else time.monotonic() + timeout
-        found = self._known(job)
-        state = ""
+        current = self._as_job(job)
+        previous_state = ""
         pause_s = POLL_S
         while True:
-            if on_change is not None and found["state"] != state:
-                on_change(found)
-            state = found["state"]
-            if state in FINAL:
-                return found
+            if on_change is not None and current["state"] != previous_state:
+                on_change(current)
+            previous_state = current["state"]
+            if previous_state in FINAL:
+                return current
             left_s = pause_s if deadline is None else deadline - time.monotonic()
             if timeout is not None and left_s <= 0:
-                raise StillRunning(found, timeout)
+                raise StillRunning(current, timeout)
             time.sleep(min(pause_s, left_s))
             try:
-                found = self.get(found["id"])
+                current = self.get(current["id"])
                 pause_s = POLL_S
             except ServerDown as error:
                 pause_s = error.after_s
@@ -421,18 +432,20 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         ``grace_s``: seconds between SIGTERM and SIGKILL, 0 to 3600; None: the spec's. ``force``:
         send SIGKILL at once, and do not save the newest state as a checkpoint.
         """
-        asked = ({} if grace_s is None else {"grace_s": grace_s}) | (
-            {"force": True} if force else {}
-        )
-        return self._ask(job, "cancel", asked)
+        body: dict[str, Any] = {}
+        if grace_s is not None:
+            body["grace_s"] = grace_s
+        if force:
+            body["force"] = True
+        return self._post_action(job, "cancel", body)
 
     def suspend(self, job: str) -> Job:
         """Request that a job saves its state and frees its nodes until you resume it."""
-        return self._ask(job, "suspend")
+        return self._post_action(job, "suspend")
 
     def resume(self, job: str) -> Job:
         """Put a suspended job back into the queue. It continues from its newest checkpoint."""
-        return self._ask(job, "resume")
+        return self._post_action(job, "resume")
 
     def change(self, job: str, changes: Mapping[str, Any]) -> Job:
         """Change budgets, priority or secrets of an active job or sweep, such as
@@ -458,7 +471,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
             "Job", self._server.post(_job_path(job), {"preemptible": True}, idempotent=True)
         )
 
-    def _ask(self, job: str, verb: str, body: dict[str, Any] | None = None) -> Job:
+    def _post_action(self, job: str, verb: str, body: dict[str, Any] | None = None) -> Job:
         return cast("Job", self._server.post(_job_path(job, verb), body, idempotent=True))
 
     def delete(self, job_id: str) -> None:
@@ -496,34 +509,33 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         ``command``: empty for a shell. ``terminal``: rows and columns.
         """
         server = self._server
-        opened = server.post(
-            _job_path(job, "execs"),
-            {"rank": rank, "command": [*command], "terminal": terminal and dict(terminal)},
-        )
+        path = _job_path(job, "execs")
+        terminal_size = dict(terminal) if terminal else terminal
+        opened = server.post(path, {"rank": rank, "command": [*command], "terminal": terminal_size})
         return ExecHandle(server, _job_path(opened["job_id"], "execs", opened["id"]))
 
     # Checkpoints
 
     def checkpoints(self, job: str) -> Sequence[Checkpoint]:
         """Return the checkpoints of a job, newest first."""
-        return self._all(job, "checkpoints")
+        return self._list_all(job, "checkpoints")
 
     def verify_checkpoint(self, job: str, step: CheckpointStep) -> Checkpoint:
         """Read every byte of a checkpoint, which may take minutes, and return it.
 
         Its ``problem`` is None if it is valid.
         """
-        return self._checkpoint(job, step, "verify")
+        return self._post_checkpoint_action(job, step, "verify")
 
     def pin_checkpoint(self, job: str, step: CheckpointStep) -> Checkpoint:
         """Keep a checkpoint from being removed as an old one."""
-        return self._checkpoint(job, step, "pin")
+        return self._post_checkpoint_action(job, step, "pin")
 
     def unpin_checkpoint(self, job: str, step: CheckpointStep) -> Checkpoint:
         """Let a checkpoint be removed when it is old."""
-        return self._checkpoint(job, step, "unpin")
+        return self._post_checkpoint_action(job, step, "unpin")
 
-    def _checkpoint(self, job: str, step: CheckpointStep, verb: str) -> Checkpoint:
+    def _post_checkpoint_action(self, job: str, step: CheckpointStep, verb: str) -> Checkpoint:
         return cast(
             "Checkpoint",
             self._server.post(_job_path(job, "checkpoints", str(step), verb), timeout=None),
@@ -542,18 +554,22 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         name = f"{job.replace('/', '_')}-step-{step}.tar"
         return self._download(_job_path(job, "checkpoints", str(step), "download"), name, target)
 
-    def _download(self, path: str, name: str, target: Path | str | None) -> Path:
-        file = Path(target or name)
+    def _download(self, path: str, default_name: str, target: Path | str | None) -> Path:
+        """Download the URL ``path`` into a file that appears only when it is complete.
+
+        ``target`` is a file or a folder. For a folder or None, the file gets ``default_name``.
+        """
+        file = Path(target or default_name)
         if target and file.is_dir():
-            file /= name
-        part = file.with_name(f".{file.name}.part")
-        part.unlink(missing_ok=True)  # a job can guess this name, and plant a link
+            file /= default_name
+        partial_file = file.with_name(f".{file.name}.part")
+        partial_file.unlink(missing_ok=True)  # a job can guess this name, and plant a link
         try:
-            with part.open("xb") as into:
+            with partial_file.open("xb") as into:
                 self._server.download(path, into)
-            os.replace(part, file)
+            os.replace(partial_file, file)
         finally:
-            part.unlink(missing_ok=True)
+            partial_file.unlink(missing_ok=True)
         return file
 
     def read_checkpoint(self, job: str, step: CheckpointStep, into: IO[bytes]) -> None:
@@ -594,10 +610,11 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         several jobs. It uploads the code of all but the first now. Raises BadInput.
         """
         first, *others = _read_compared_jobs(jobs) if len(jobs) > 1 else map(_read_job, jobs)
-        specs = []
+        other_specs = []
         secrets = dict(first.spec.get("secrets") or {})
         for other in others:
-            specs.append(spec := dict(other.spec))
+            spec = dict(other.spec)
+            # The study holds the secrets of all its jobs.
             for name, value in (spec.pop("secrets", None) or {}).items():
                 if secrets.setdefault(name, value) != value:
                     raise BadInput(
@@ -606,7 +623,10 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
                     )
             if other.upload is not None:
                 spec |= self._upload_code(other.upload)
-        study = {"kind": kind, **options} | ({"others": specs} if specs else {})
+            other_specs.append(spec)
+        study: dict[str, Any] = {"kind": kind, **options}
+        if other_specs:
+            study["others"] = other_specs
         return replace(
             first, spec={**first.spec, "secrets": secrets, "sweep": None, "study": study}
         )
@@ -640,17 +660,17 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         until: str | None = None,
         limit: int = PAGE,
     ) -> UsageReport:
-        """Sum up all jobs by "job", "project", "user", "day" or "label:NAME", and return up to
-        ``limit`` groups.
+        """Sum up the usage of all jobs, and return up to ``limit`` groups.
 
-        ``since``, ``until``
-        (not included): dates or full hours in UTC, such as "2026-03-01".
+        ``group_by``: "job", "project", "user", "day" or "label:NAME". ``since`` and ``until`` (not
+        included): dates or full hours in UTC, such as "2026-03-01".
         """
         query = {"group_by": group_by, "from": since, "to": until}
         report = self._server.get("/usage", limit=min(limit, PAGE), **query)
-        while report["next_cursor"] is not None and (left := limit - len(report["items"])) > 0:
+        while report["next_cursor"] is not None and len(report["items"]) < limit:
+            missing_count = limit - len(report["items"])
             page = self._server.get(
-                "/usage", limit=min(left, PAGE), cursor=report["next_cursor"], **query
+                "/usage", limit=min(missing_count, PAGE), cursor=report["next_cursor"], **query
             )
             report = page | {"items": report["items"] + page["items"]}
         return cast("UsageReport", report)
@@ -673,31 +693,29 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     ) -> dict[Path, File]:
         """Download and verify files into ``folder``, and return them by their new path.
 
-        ``what``: the name of an output, a path from
-        ``files``, or None for all outputs. Call it again to continue after an interruption.
-        ``progress`` gets bytes.
+        ``what``: the name of an output, a path from ``files``, or None for all outputs.
+        ``progress`` gets the bytes done and the bytes in all. Call it again to continue after an
+        interruption.
         """
         from keepstep.client.transfer.download import FileDownloader, choose_files
 
-        found = self.get(job)
-        chosen = choose_files(
-            found["id"],
-            what,
-            [*found["spec"].get("outputs", ())],
-            lambda top: self.files(found["id"], top),
-        )
-        total = sum(file["bytes"] for file in chosen.values())
+        fetched_job = self.get(job)
+        job_id = fetched_job["id"]
+        outputs = [*fetched_job["spec"].get("outputs", ())]
+        chosen = choose_files(job_id, what, outputs, lambda path: self.files(job_id, path))
+        total_bytes = sum(file["bytes"] for file in chosen.values())
         folder = Path(folder)
-        # The job knows the default name.
-        top = folder.parent if folder.name == found["id"] else folder
-        download = FileDownloader(
-            lambda: self._server,
-            _job_path(found["id"], "files"),
-            lambda done: progress(done, total),
-            top,
+        # By default the folder is named after the job. The job can guess that name and plant a
+        # link there, so only the parent counts as the user's choice.
+        trusted_folder = folder.parent if folder.name == job_id else folder
+        downloader = FileDownloader(
+            server=lambda: self._server,
+            route=_job_path(job_id, "files"),
+            progress=lambda done_bytes: progress(done_bytes, total_bytes),
+            top=trusted_folder,
         )
         return {
-            Path(folder, path): download.fetch(file, Path(folder, path))
+            Path(folder, path): downloader.fetch(file, Path(folder, path))
             for path, file in chosen.items()
         }
 
@@ -709,25 +727,25 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
     def profiles(self, job: str) -> Sequence[Profile]:
         """Return the profiles of a job, newest first."""
-        return self._all(job, "profiles")
+        return self._list_all(job, "profiles")
 
     def wait_for_profile(self, job: str, profile_id: str) -> Profile:
         """Return a profile once it is READY or FAILED."""
-        while (found := self._server.get(_job_path(job, "profiles", quote(profile_id, safe=""))))[
-            "state"
-        ] == "RUNNING":
+        while True:
+            profile = self._server.get(_job_path(job, "profiles", quote(profile_id, safe="")))
+            if profile["state"] != "RUNNING":
+                return cast("Profile", profile)
             time.sleep(POLL_S)
-        return cast("Profile", found)
 
     def download_profile(self, job: str, profile_id: str, target: Path | str | None = None) -> Path:
         """Wait for a trace, download it, and return the file.
 
         ``target``: a file or a folder; None: the current folder.
         """
-        found = self.wait_for_profile(job, profile_id)
+        profile = self.wait_for_profile(job, profile_id)
         return self._download(
-            _job_path(job, "profiles", found["id"], "download"),
-            Path(found["file"] or "trace").name,
+            _job_path(job, "profiles", profile["id"], "download"),
+            Path(profile["file"] or "trace").name,
             target,
         )
 
@@ -749,13 +767,13 @@ def _read_compared_jobs(jobs: Sequence[Mapping[str, Any] | Path | str]) -> list[
         if isinstance(job, Path | str)
     }
     stems_differ = len({path.stem for path in paths.values()}) == len(paths)
-    rivals = [_read_job(job) for job in jobs]
+    loaded = [_read_job(job) for job in jobs]
     for number, path in paths.items():
-        rivals[number].spec.setdefault("name", path.stem if stems_differ else path.parent.name)
-    return rivals
+        loaded[number].spec.setdefault("name", path.stem if stems_differ else path.parent.name)
+    return loaded
 
 
-def _job_path(job: str, *rest: str) -> str:
+def _job_path(job: str, *segments: str) -> str:
     """Return the URL path of a job, with special characters escaped.
 
     Raises ApiError for "", "." and "..", which no job can be called.
@@ -765,4 +783,4 @@ def _job_path(job: str, *rest: str) -> str:
         raise ApiError(
             {"title": "Not found", "status": 404, "code": "job_not_found", "detail": detail}
         )
-    return "/".join(["/jobs", quote(job, safe=""), *rest])
+    return "/".join(["/jobs", quote(job, safe=""), *segments])

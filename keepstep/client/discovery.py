@@ -27,14 +27,16 @@ LOGIN_FILE = "login.json"
 MEMBERSHIP_FILE = "membership.json"
 THIS_MACHINE = "localhost"
 LOOPBACK = {THIS_MACHINE, "127.0.0.1", "::1"}
-PORTS = {"http": 80, "https": 443}
+DEFAULT_PORTS = {"http": 80, "https": 443}
 
 
 @dataclass(frozen=True)
 class ServerRecord:
-    """A running server: base URL, process id, and when that process started, in seconds since the
-    machine did: a clock that is set must not make it another one. ``token``: what it asks for,
-    which need not be the one in the state folder.
+    """What a running server writes into its state folder, so that local clients find it.
+
+    ``address`` is its base URL. ``started_at`` is when its process started, in seconds since the
+    machine booted, so setting the clock does not make it look like another process. ``token`` is
+    the one that it accepts, which need not be the one in the state folder.
     """
 
     address: str
@@ -52,6 +54,14 @@ class ServerRecord:
             return False
 
 
+class _Origin(NamedTuple):
+    """A server's URL in a form that can be compared."""
+
+    scheme: str
+    host: str
+    port: int
+
+
 def process_start_time(pid: int) -> float:
     """Seconds from the start of the machine to that of a process.
 
@@ -61,8 +71,9 @@ def process_start_time(pid: int) -> float:
 
 
 def state_folder(chosen: Path | str | None = None) -> Path:
-    """Return the state folder: ``chosen``, else KEEPSTEP_STATE_DIR, else the user's; absolute, not
-    created.
+    """Return the absolute path of the state folder, without creating it.
+
+    It is ``chosen``, else KEEPSTEP_STATE_DIR, else the user's default.
     """
     folder = (
         chosen or os.environ.get("KEEPSTEP_STATE_DIR") or platformdirs.user_state_path("keepstep")
@@ -86,10 +97,11 @@ def read_server_record(folder: Path, name: str = "server") -> ServerRecord | Non
     try:
         values = json.loads((folder / f"{name}.json").read_text())
         return ServerRecord(
-            str(values["address"]),
-            int(values["pid"]),
-            float(values["started_at"]),
-            *(str(values.get(name, "")) for name in ("token", "certificate")),
+            address=str(values["address"]),
+            pid=int(values["pid"]),
+            started_at=float(values["started_at"]),
+            token=str(values.get("token", "")),
+            certificate=str(values.get("certificate", "")),
         )
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         return None
@@ -115,7 +127,7 @@ def store_login(folder: Path, address: str, token: str, certificate: str = "") -
     write_atomically(folder / LOGIN_FILE, json.dumps(login).encode(), draft=draft, mode=0o600)
 
 
-def _stored_login(folder: Path) -> ServerAddress | None:
+def _read_stored_login(folder: Path) -> ServerAddress | None:
     try:
         values = json.loads((folder / LOGIN_FILE).read_text())
         return ServerAddress(
@@ -133,78 +145,79 @@ def _stored_login(folder: Path) -> ServerAddress | None:
 def find_server(
     state_dir: Path | str | None = None, address: str | None = None, token: str | None = None
 ) -> ServerAddress:
-    """Return the given server and token, else KEEPSTEP_SERVER and KEEPSTEP_TOKEN, else the state
-    folder's login, else its own server.
+    """Return the server to talk to, with its token and certificate.
 
-    Raises ServerDown, SettingsError.
+    The arguments come first, then KEEPSTEP_SERVER and KEEPSTEP_TOKEN, then the login in the state
+    folder, then the server that runs on that folder. Raises ServerDown, SettingsError.
     """
     folder = state_folder(state_dir)
     address = (address or os.environ.get("KEEPSTEP_SERVER", "")).rstrip("/")
     token = token or os.environ.get("KEEPSTEP_TOKEN")
-    wanted = _normalize_address(address) if address else None
+    requested_origin = _normalize_address(address) if address else None
     if address and token:
         return ServerAddress(address, token, find_certificate(folder, address))
-    login = _stored_login(folder)
-    if login is not None and wanted in (None, _normalize_address(login.address)):
+    login = _read_stored_login(folder)
+    if login is not None and requested_origin in (None, _normalize_address(login.address)):
         return ServerAddress(
             login.address, token or login.token, find_certificate(folder, login.address)
         )
-    known = read_server_record(folder)
-    if wanted and not _is_own_server(wanted, known):
+    record = read_server_record(folder)
+    if requested_origin and not _is_own_server(requested_origin, record):
         raise SettingsError(
             f"KEEPSTEP_TOKEN: is not set; set it to the token of the server at {address}. "
             f"The token in {folder} is for another server, so it is not sent there"
         )
-    if known is None and (folder / MEMBERSHIP_FILE).exists():
+    if record is None and (folder / MEMBERSHIP_FILE).exists():
         remedy = "run this command on the first machine, or sign in here with `keepstep login URL`"
         raise ServerDown("this machine is a node, and has no login for its server", remedy=remedy)
-    if known is None or not known.lives:
+    if record is None or not record.lives:
         raise ServerDown(f"no server runs on the state folder {folder}")
-    token = token or known.token or read_stored_token(folder)
+    token = token or record.token or read_stored_token(folder)
     if not token:
         raise SettingsError(f"no token: {folder} holds none and KEEPSTEP_TOKEN is not set")
-    return ServerAddress(
-        known.address, token, known.certificate
-    )  # not KEEPSTEP_SERVER: at another name of this machine, another program may listen
+    # Use the recorded address, not KEEPSTEP_SERVER: another program may listen at another name of
+    # this machine.
+    return ServerAddress(record.address, token, record.certificate)
 
 
 def find_certificate(folder: Path, address: str) -> str:
-    """Return the path of the certificate that the state folder's own server or its login has for
-    ``address``; empty: none.
+    """Return the path of the certificate to trust at ``address``, or "" if none is stored.
+
+    It looks at the record of the state folder's own server, and at the stored login.
     """
-    for read in (read_server_record, _stored_login):
+    for read in (read_server_record, _read_stored_login):
         # A client that has an address and a token needs no state folder.
         with suppress(OSError, SettingsError):
-            known = read(folder)
+            server = read(folder)
             if (
-                known
-                and known.certificate
-                and _normalize_address(known.address) == _normalize_address(address)
+                server
+                and server.certificate
+                and _normalize_address(server.address) == _normalize_address(address)
             ):
-                return known.certificate
+                return server.certificate
     return ""
 
 
-def _is_own_server(place: tuple[str, str, int], known: ServerRecord | None) -> bool:
-    """Whether the server of a state folder listens there.
+def _is_own_server(origin: _Origin, record: ServerRecord | None) -> bool:
+    """Return whether ``origin`` belongs to the server that runs on the state folder."""
+    if record is None:
+        # The server may be restarting, and can then listen at any address of this machine.
+        return origin.host == THIS_MACHINE
+    return origin == _normalize_address(record.address)
 
-    Without a record it may be restarting, at any address of this machine.
-    """
-    return place == _normalize_address(known.address) if known else place[1] == THIS_MACHINE
 
-
-def _normalize_address(address: str) -> tuple[str, str, int]:
+def _normalize_address(address: str) -> _Origin:
     """Return (scheme, host, port), with one host for all names of this machine.
 
     Raises SettingsError.
     """
     try:
         url = urlsplit(address)
-        if url.scheme in PORTS and url.hostname:
-            return (
+        if url.scheme in DEFAULT_PORTS and url.hostname:
+            return _Origin(
                 url.scheme,
                 THIS_MACHINE if url.hostname in LOOPBACK else url.hostname,
-                url.port or PORTS[url.scheme],
+                url.port or DEFAULT_PORTS[url.scheme],
             )
     except ValueError:  # the port is not a number
         pass

@@ -42,17 +42,18 @@ class ClientError(Exception):
             "status": self._STATUS,
             "code": self._CODE,
             "detail": "; ".join(self.lines),
-            "errors": [_field(line) for line in self.lines] if self._STATUS == 422 else [],
+            "errors": [_parse_field_problem(line) for line in self.lines]
+            if self._STATUS == 422
+            else [],
         }
 
 
-def _field(line: str) -> FieldProblem:
+def _parse_field_problem(line: str) -> FieldProblem:
+    """Split a line of the form "FIELD: MESSAGE". For any other line, the field is empty."""
     field, colon, message = line.partition(": ")
-    return (
-        {"field": field, "message": message}
-        if colon and " " not in field
-        else {"field": "", "message": line}
-    )
+    if colon and " " not in field:
+        return {"field": field, "message": message}
+    return {"field": "", "message": line}
 
 
 class BadInput(ClientError):
@@ -116,7 +117,7 @@ class ApiError(ClientError):
     """
 
     def __init__(self, problem: Mapping[str, Any]) -> None:
-        whole = {
+        with_defaults = {
             "type": "about:blank",
             "title": "Error",
             "detail": "the server refused",
@@ -124,18 +125,20 @@ class ApiError(ClientError):
             "errors": [],
             **problem,
         }
-        fields = whole["errors"] or ()
-        super().__init__(
-            *[f"{e['field']}: {e['message']}" if e["field"] else e["message"] for e in fields]
-            or [str(whole["detail"])]
-        )
-        self._answer = cast("Problem", whole)
+        lines = [
+            f"{error['field']}: {error['message']}" if error["field"] else error["message"]
+            for error in with_defaults["errors"] or ()
+        ]
+        if not lines:
+            lines = [str(with_defaults["detail"])]
+        super().__init__(*lines)
+        self._problem = cast("Problem", with_defaults)
 
     @property
     def problem(self) -> Problem:
-        return self._answer
+        return self._problem
 
     @property
     def code(self) -> str:
         """Stable token, such as ``job_not_found``; docs/reference/rest-api.md lists them."""
-        return str(self._answer["code"])
+        return str(self._problem["code"])

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from keepstep.client.transport import HttpTransport
     from keepstep.schemas import ExecOutput
 
-CHUNK = 32 * 1024
+CHUNK_BYTES = 32 * 1024
 RETRY_S = 0.5
 
 
@@ -37,16 +37,19 @@ class ExecHandle:
     def __init__(self, server: HttpTransport, path: str) -> None:
         self._server = server
         self._path = path
-        self._sent = 0
-        self._controls = queue.SimpleQueue[dict[str, Any] | None]()
+        self._accepted_bytes = 0
+        # The background thread sends these interrupts and resizes. None ends the thread.
+        self._control_messages = queue.SimpleQueue[dict[str, Any] | None]()
 
     def __enter__(self) -> Self:
-        threading.Thread(target=self._stay_in_touch, name="keepstep-exec", daemon=True).start()
+        threading.Thread(
+            target=self._send_controls_and_heartbeats, name="keepstep-exec", daemon=True
+        ).start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._controls.put(None)
-        # Then the node ends it, because its client is silent.
+        self._control_messages.put(None)
+        # If this request fails, the node still kills the command once its client stays silent.
         with contextlib.suppress(ClientError):
             self._server.delete(self._path, timeout=3.0)
 
@@ -63,34 +66,38 @@ class ExecHandle:
 
     def write(self, data: bytes) -> None:
         """Send input, and wait until the command has accepted it."""
-        start = self._sent
-        while rest := data[self._sent - start :][:CHUNK]:
-            self._sent = self._send({"offset": self._sent, "data": b64encode(rest).decode()})
+        start_offset = self._accepted_bytes
+        while unsent := data[self._accepted_bytes - start_offset :]:
+            encoded = b64encode(unsent[:CHUNK_BYTES]).decode()
+            self._accepted_bytes = self._post_input(
+                {"offset": self._accepted_bytes, "data": encoded}
+            )
 
     def close_input(self) -> None:
-        self._send({"offset": self._sent, "close": True})
+        self._post_input({"offset": self._accepted_bytes, "close": True})
 
     def interrupt(self) -> None:
         """Send SIGINT."""
-        self._controls.put({"interrupt": True})
+        self._control_messages.put({"interrupt": True})
 
     def resize(self, rows: int, columns: int) -> None:
-        self._controls.put({"terminal": {"rows": rows, "columns": columns}})
+        self._control_messages.put({"terminal": {"rows": rows, "columns": columns}})
 
-    def _send(self, body: dict[str, Any]) -> int:
+    def _post_input(self, body: dict[str, Any]) -> int:
+        """Send a message, and return how many bytes of input the command has accepted in all."""
         return int(_retry_during_outage(self._server.post, f"{self._path}/input", body)["accepted"])
 
-    def _stay_in_touch(self) -> None:
+    def _send_controls_and_heartbeats(self) -> None:
         """Send signals, and keep the command alive while its output is not read."""
         with contextlib.suppress(ClientError):  # ``output`` reports it
             while True:
                 try:
-                    body = self._controls.get(timeout=EXEC_LEASE_S / 5)
+                    body = self._control_messages.get(timeout=EXEC_LEASE_S / 5)
                 except queue.Empty:
-                    body = {}
+                    body = {}  # an empty message only renews the lease
                 if body is None:
                     return
-                self._send(body)
+                self._post_input(body)
 
 
 def _retry_during_outage(call: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
@@ -104,6 +111,6 @@ def _retry_during_outage(call: Callable[..., Any], *arguments: Any, **options: A
                 raise ServerDown(
                     f"{error.what}; the node kills the command after {EXEC_LEASE_S:g} s without "
                     "contact",
-                    False,
+                    nothing_listens=False,
                 ) from error
         time.sleep(RETRY_S)

@@ -35,8 +35,9 @@ CERTIFICATES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
 
 @dataclass(frozen=True)
 class StreamEvent:
-    """One event of a followed log or history: ``log``, ``event``, ``job`` or ``end``, its data, and
-    the id to continue from.
+    """One event of a followed log or history.
+
+    ``kind`` is ``log``, ``event``, ``job`` or ``end``. A new connection can continue after ``id``.
     """
 
     kind: str
@@ -45,48 +46,49 @@ class StreamEvent:
 
 
 def build_ssl_context(address: str, certificate: str = "") -> ssl.SSLContext:
-    """Return whom to trust at ``address``.
+    """Return the TLS settings for talking to the server at ``address``.
 
-    ``certificate``: the server's own, whatever its names. Raises OSError.
+    If ``certificate`` is a path, trust only that certificate, whatever host names it has. Raises
+    OSError.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # it trusts no one yet
     if certificate:
         context.check_hostname = False
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         chain = Path(certificate).read_text("ascii", "ignore")
-        # Without its issuers.
+        # Trust only the first certificate in the file, not its issuers.
         context.load_verify_locations(cadata=chain.partition(PEM_END)[0] + PEM_END)
         return context
-    # Plain HTTP needs no certificates, which are slow to load.
-    return (
-        context
-        if address.startswith("http:") and urlsplit(address).hostname in LOOPBACK
-        else httpx.create_ssl_context()
-    )
+    if address.startswith("http:") and urlsplit(address).hostname in LOOPBACK:
+        return context  # plain HTTP needs no certificates, which are slow to load
+    return httpx.create_ssl_context()
 
 
 class HttpTransport:
     """Talks to one server.
 
-    Raises SettingsError when proxy or certificates of the environment cannot be used, ServerDown
-    when nothing answers, or it cannot now (503), ApiError when it refuses.
+    Raises SettingsError if the environment's proxy or certificates cannot be used. Raises
+    ServerDown if nothing answers or the server is unavailable (503), and ApiError if it refuses.
     """
 
     def __init__(self, address: str, token: str, certificate: str = "", reason: str = "") -> None:
         self.address = address
-        # A proxy from the environment may not reach it.
-        local = bool(certificate) or urlsplit(address).hostname in LOOPBACK
-        self._proxies = [] if local else _list_set_variables(PROXIES)
+        # A proxy from the environment may not reach a server that is on this machine, or that has
+        # its own certificate.
+        connects_directly = bool(certificate) or urlsplit(address).hostname in LOOPBACK
+        self._proxy_variables = [] if connects_directly else _list_set_variables(PROXIES)
+        headers = {"Authorization": f"Bearer {token}"}
+        if reason:
+            headers[REASON_HEADER] = quote(reason[:500], errors="replace")
         try:
             self._http = httpx.Client(
                 base_url=address,
-                headers={"Authorization": f"Bearer {token}"}
-                | ({REASON_HEADER: quote(reason[:500], errors="replace")} if reason else {}),
+                headers=headers,
                 timeout=httpx.Timeout(30.0, connect=5.0),
-                trust_env=not local,
+                trust_env=not connects_directly,
                 verify=build_ssl_context(address, certificate),
             )
-        except OSError as error:  # of the certificates
+        except OSError as error:  # the certificates cannot be loaded
             if certificate:
                 raise SettingsError(
                     f"{certificate} is not a readable PEM certificate ({error}); "
@@ -98,7 +100,7 @@ class HttpTransport:
                 "correct or unset it"
             ) from error
         except (httpx.InvalidURL, ValueError, ImportError) as error:
-            names = ", ".join(self._proxies) or "KEEPSTEP_SERVER"
+            names = ", ".join(self._proxy_variables) or "KEEPSTEP_SERVER"
             raise SettingsError(
                 f"{names}: {_first_sentence(error)}; "
                 "give a URL such as http://host:3128, or unset it"
@@ -127,7 +129,9 @@ class HttpTransport:
         ``idempotent`` by itself.
         """
         content = _encode_json(body or {})
-        headers = {"Content-Type": "application/json", **({"Idempotency-Key": key} if key else {})}
+        headers = {"Content-Type": "application/json"}
+        if key:
+            headers["Idempotency-Key"] = key
         tries = TRIES if key or idempotent else 1
         return _parse_json(
             self._send("POST", path, content=content, headers=headers, tries=tries, **options)
@@ -175,7 +179,7 @@ class HttpTransport:
         self._send("DELETE", path, tries=1, timeout=timeout)
 
     def every(self, path: str, /, **params: Any) -> Iterator[Any]:
-        """All items of a list, page by page."""
+        """Yield all items of a paginated list, and fetch each page when it is needed."""
         cursor = None
         while True:
             page = self.get(path, cursor=cursor, **params)
@@ -202,17 +206,17 @@ class HttpTransport:
                 yield chunk
 
         for attempt in range(TRIES):
-            last = attempt == TRIES - 1
+            is_last_try = attempt == TRIES - 1
             try:
                 self._send("PUT", f"/bundles/{sha256}", content=chunks(), timeout=300.0, tries=1)
                 return
             except ServerDown:
-                if last:
+                if is_last_try:
                     raise
                 time.sleep(0.5 * 2**attempt)
 
     def stream_text(self, path: str, **params: Any) -> Iterator[str]:
-        """The body as text, as it comes."""
+        """Yield the body of a GET request as text, piece by piece as it arrives."""
         with self._stream(path, params=_drop_none_values(params)) as response:
             yield from response.iter_text()
 
@@ -227,18 +231,20 @@ class HttpTransport:
         with self._stream(
             route, params=params, headers={"Range": f"bytes={start}-{end - 1}"}
         ) as response:
-            # A proxy may have dropped the header.
-            skip = 0 if response.status_code == 206 else start
+            # If a proxy has dropped the Range header, the body is the whole file (not 206).
+            bytes_to_skip = 0 if response.status_code == 206 else start
             for chunk in response.iter_bytes():
-                yield chunk[skip:]
-                skip = max(0, skip - len(chunk))
+                yield chunk[bytes_to_skip:]
+                bytes_to_skip = max(0, bytes_to_skip - len(chunk))
 
     def follow(self, path: str, since: str | None, **params: Any) -> Iterator[StreamEvent]:
         """Yield the events of a log or a history that come after ``since``.
 
         Raises ServerDown when the stream breaks before its end.
         """
-        headers = {"Accept": "text/event-stream", **({"Last-Event-ID": since} if since else {})}
+        headers = {"Accept": "text/event-stream"}
+        if since:
+            headers["Last-Event-ID"] = since
         with self._stream(
             path, params=_drop_none_values(params), headers=headers, timeout=PATIENT
         ) as response:
@@ -246,39 +252,48 @@ class HttpTransport:
 
     @contextmanager
     def _stream(self, path: str, **request: Any) -> Iterator[httpx.Response]:
-        with self._connected(), self._http.stream("GET", PREFIX + path, **request) as response:
-            self._refused(response)
+        with (
+            self._translate_network_errors(),
+            self._http.stream("GET", PREFIX + path, **request) as response,
+        ):
+            self._raise_for_status(response)
             yield response
 
     def _send(self, method: str, path: str, tries: int = TRIES, **request: Any) -> httpx.Response:
-        arrived = False  # a request whose answer was lost may have been carried out
+        """Send a request, and return its successful response.
+
+        Try up to ``tries`` times if the answer is lost or is 503. Give up at once if nothing
+        listens at the first try.
+        """
+        may_have_arrived = False  # a request whose answer was lost may have been carried out
         for attempt in range(tries):
-            last = attempt == tries - 1
+            is_last_try = attempt == tries - 1
             try:
-                with self._connected():
+                with self._translate_network_errors():
                     response = self._http.request(method, PREFIX + path, **request)
             except ServerDown as error:
-                arrived = arrived or not error.nothing_listens
-                if last and arrived and method in ("POST", "DELETE"):
+                may_have_arrived = may_have_arrived or not error.nothing_listens
+                if is_last_try and may_have_arrived and method in ("POST", "DELETE"):
                     raise ServerDown(
                         f"{error.what}; the server may have carried out the request anyway; "
                         "check with `keepstep ls`",
-                        False,
+                        nothing_listens=False,
                     ) from error
-                if last or not arrived:
+                if is_last_try or not may_have_arrived:
                     raise
             else:
-                if response.status_code != 503 or last:
-                    self._refused(response)
+                if response.status_code != 503 or is_last_try:
+                    self._raise_for_status(response)
                     return response
             time.sleep(0.3 * 2**attempt)
         raise AssertionError("tries is at least 1")
 
     @contextmanager
-    def _connected(self) -> Iterator[None]:
+    def _translate_network_errors(self) -> Iterator[None]:
+        """Turn httpx's errors into ServerDown, or SettingsError for an untrusted certificate."""
         try:
             yield
-        except httpx.RequestError as error:  # of the line, or of an answer that cannot be decoded
+        except httpx.RequestError as error:  # the connection failed, or decoding the answer did
             refused = isinstance(error, httpx.ConnectError)
             if "CERTIFICATE_VERIFY_FAILED" in str(error):
                 remedy = (
@@ -290,8 +305,8 @@ class HttpTransport:
                     f"the certificate of {self.address} is not trusted ({error}); {remedy}"
                 ) from error
             through = (
-                f" through the proxy that {' or '.join(self._proxies)} names"
-                if self._proxies
+                f" through the proxy that {' or '.join(self._proxy_variables)} names"
+                if self._proxy_variables
                 else ""
             )
             raise ServerDown(
@@ -300,32 +315,35 @@ class HttpTransport:
             ) from error
 
     @staticmethod
-    def _refused(response: httpx.Response) -> None:
+    def _raise_for_status(response: httpx.Response) -> None:
+        """Raise the client's error for a redirect or an HTTP error. Do nothing for a success."""
         if response.has_redirect_location:
-            here = response.url
-            there = response.headers["Location"]
+            requested_url = response.url
+            location = response.headers["Location"]
             text = (
-                f"KEEPSTEP_SERVER: {here} redirects to {there}, where the token is not sent; "
-                "set it to the address of the server itself"
+                f"KEEPSTEP_SERVER: {requested_url} redirects to {location}, "
+                "where the token is not sent; set it to the address of the server itself"
             )
             raise SettingsError(text)
         if response.status_code < 400:
             return
         response.read()
         try:
-            refused = ApiError({"status": response.status_code, **response.json()})
+            api_error = ApiError({"status": response.status_code, **response.json()})
         except (ValueError, RecursionError, AttributeError, LookupError, TypeError):
             # Something else than KeepStep has answered.
             detail = f"HTTP {response.status_code}: {response.text[:200]}"
-            refused = ApiError(
+            api_error = ApiError(
                 {"status": response.status_code, "code": "refused", "detail": detail}
             )
         # A proxy sends 502 or 504 while the server is away.
         if response.status_code not in (502, 503, 504):
-            raise refused
-        after = response.headers.get("Retry-After", "")
+            raise api_error
+        retry_after = response.headers.get("Retry-After", "")
         raise ServerDown(
-            str(refused), nothing_listens=False, after_s=float(after) if after.isdecimal() else 1.0
+            str(api_error),
+            nothing_listens=False,
+            after_s=float(retry_after) if retry_after.isdecimal() else 1.0,
         )
 
 
@@ -341,7 +359,7 @@ def _drop_none_values(params: dict[str, Any]) -> dict[str, Any]:
 
 
 def _list_set_variables(names: Iterable[str]) -> list[str]:
-    """Those variables of the environment that have a value, as they are written there."""
+    """Return the names of the environment variables that have a value, in upper or lower case."""
     return [
         spelled for name in names for spelled in (name, name.lower()) if os.environ.get(spelled)
     ]
@@ -362,14 +380,16 @@ def _parse_json(response: httpx.Response) -> dict[str, Any]:
 
 
 def _first_sentence(error: Exception) -> str:
-    """Without the advice about installing packages that follows."""
+    """Return an error's message without the advice about installing packages that follows."""
     return str(error).partition(". ")[0].rstrip(".")
 
 
 def _parse_events(lines: Iterator[str]) -> Iterator[StreamEvent]:
+    """Parse server-sent events: lines of "name: value", with an empty line after each event."""
     fields: dict[str, str] = {}
     for line in lines:
-        name, _, fields[name] = line.partition(": ")
+        name, _, value = line.partition(": ")
+        fields[name] = value
         if not line and "data" in fields:
             yield StreamEvent(
                 fields.pop("event", ""), json.loads(fields.pop("data")), fields.get("id", "")

@@ -18,19 +18,21 @@ from keepstep.compat import POSSESSIVE
 # Otherwise `python train.py | tee log` would succeed after a crash.
 SHELL = ("bash", "-eo", "pipefail", "-c")
 _INTERPRETER = re.compile(r"python(3(\.\d+)?)?")
-# Without anything that a shell expands.
-_QUOTED = re.compile(rf"""'[^']*'|"(?:[^"\\$`]|\\["\\])*{POSSESSIVE}"|\\.""", re.DOTALL)
-_SYNTAX = re.compile(
+# Matches an escaped character, or a quoted text without anything that a shell expands.
+_LITERAL_TEXT = re.compile(rf"""'[^']*'|"(?:[^"\\$`]|\\["\\])*{POSSESSIVE}"|\\.""", re.DOTALL)
+_SHELL_SYNTAX = re.compile(
     r"[|&;<>()$`*?{\n\r\\]|(?:^|\s)#|(?:^|[\s=])~|^\w+=|^(?:[.!]|cd|eval|exec|exit|source|time)(?:\s|$)"
 )
 
 
 def split_command(text: str) -> list[str]:
     """Return program and arguments. Raises ValueError if a quote is not closed."""
-    joined = _QUOTED.sub(
-        lambda found: "" if found[0] == "\\\n" else found[0], text.lstrip().rstrip("\n")
+    # Join lines that end with a backslash, except inside quotes.
+    joined = _LITERAL_TEXT.sub(
+        lambda match: "" if match[0] == "\\\n" else match[0], text.lstrip().rstrip("\n")
     )
-    if _SYNTAX.search(_QUOTED.sub("-", joined)):
+    needs_shell = _SHELL_SYNTAX.search(_LITERAL_TEXT.sub("-", joined))
+    if needs_shell:
         return [*SHELL, text]
     try:
         return shlex.split(joined)
@@ -49,15 +51,18 @@ def add_arguments(command: Sequence[str], arguments: Sequence[str]) -> list[str]
     if position is None or not arguments:
         return [*command, *arguments]
     line = command[position]
-    rest = command[position + 1 :] or command[:1]  # the first word after the line is $0
-    if re.search(r"\$\{?[@*]", line):
-        return [*command[:position], line, *rest, *arguments]
-    if re.search(r"[|;\n]|(?<![<>])&|\s#", _QUOTED.sub("-", line.strip())):
+    shell_arguments = command[position + 1 :] or command[:1]  # the first word after the line is $0
+    forwards_arguments = re.search(r"\$\{?[@*]", line)  # $@ or $*
+    if forwards_arguments:
+        return [*command[:position], line, *shell_arguments, *arguments]
+    # Arguments at the end would miss the program if a pipe, another command or a comment follows.
+    has_several_parts = re.search(r"[|;\n]|(?<![<>])&|\s#", _LITERAL_TEXT.sub("-", line.strip()))
+    if has_several_parts:
         raise ValueError(
             "need a place in a command with several parts; "
             'write "$@" there, as in python train.py "$@" | tee log'
         )
-    return [*command[:position], f"{line.rstrip()} {shlex.join(arguments)}", *rest]
+    return [*command[:position], f"{line.rstrip()} {shlex.join(arguments)}", *shell_arguments]
 
 
 def _find_shell_line(command: Sequence[str]) -> int | None:
@@ -67,7 +72,7 @@ def _find_shell_line(command: Sequence[str]) -> int | None:
     for position, word in enumerate(command[1:-1], start=1):
         if re.fullmatch(r"-[a-z]*c[a-z]*", word):
             return position + 1
-        # A script, not the value of -o.
+        # A word that is neither an option nor the value of -o names a script, so no -c follows.
         if not word.startswith("-") and not command[position - 1].endswith("o"):
             break
     return None

@@ -15,16 +15,16 @@ from typing import NamedTuple
 
 from keepstep.command.program import PythonProgram
 
-# The second is in a function, so it may run later than the code that follows it.
+# A "late import" is inside a function, so it may run later than the code that follows it.
 IMPORTS = ("import", "late import")
-MAX_FILES = 300  # of the program, which we read
+MAX_FILES = 300  # we read at most so many of the program's files
 
 
 class ImportAction(NamedTuple):
     """An import, or a change of the environment."""
 
     kind: str  # one of IMPORTS, "set", "default" or "unknown"
-    name: str  # of the package or the variable
+    name: str  # the top-level package, or the environment variable
     value: str | None  # None if unknown; the full name for an import
     file: Path | None  # None for the code of ``python -c``
     line: int
@@ -33,22 +33,22 @@ class ImportAction(NamedTuple):
 class ImportScan:
     """Walks once through a program and its own modules, which are in ``folders``.
 
-    ``with_optional``: also read the blocks of those modules, such as a function or a ``try``."""
+    Without ``with_optional``, it reads only the top-level statements of those modules, and skips
+    what is inside a function, a ``try`` or another block.
+    """
 
     def __init__(self, folders: list[str], with_optional: bool = True) -> None:
         self._folders = folders
         self._with_optional = with_optional
-        self._seen: set[Path] = set()
-        self._texts: list[bytes] = []
+        self._visited_files: set[Path] = set()
+        self._source_texts: list[bytes] = []
 
     def find_quoted_names(self, program: PythonProgram) -> set[str]:
-        """Return the names that the program has in quotes, such as those of the variables that it
-        reads.
-        """
-        list(self.read_program(program))
+        """Return all quoted words in the program, which include the variables that it reads."""
+        list(self.read_program(program))  # this collects the source texts
         return {
             name.decode()
-            for text in self._texts
+            for text in self._source_texts
             for name in re.findall(rb"""["'](\w+)["']""", text)
         }
 
@@ -60,16 +60,20 @@ class ImportScan:
         if program.kind == "code":
             yield from self._read_source(program.argv[0], None, in_blocks=True)
         elif program.kind == "module":
-            for path in _sources(f"{program.argv[0]}.__main__", self._folders):
+            for path in _find_local_files(f"{program.argv[0]}.__main__", self._folders):
                 yield from self.read_file(path, self._with_optional)
         else:
             path = Path(program.argv[0])
             yield from self.read_file(path / "__main__.py" if path.is_dir() else path)
 
     def read_file(self, path: Path, in_blocks: bool = True) -> Iterator[ImportAction]:
-        if path in self._seen or len(self._seen) >= MAX_FILES:
+        """Yield the actions of one file, unless the scan has already read it.
+
+        ``in_blocks``: also those inside functions and other blocks.
+        """
+        if path in self._visited_files or len(self._visited_files) >= MAX_FILES:
             return
-        self._seen.add(path)
+        self._visited_files.add(path)
         try:
             source = path.read_bytes()
         except OSError:  # the program's start will report it
@@ -79,46 +83,52 @@ class ImportScan:
     def _read_source(
         self, source: str | bytes, path: Path | None, in_blocks: bool
     ) -> Iterator[ImportAction]:
-        self._texts.append(source.encode(errors="replace") if isinstance(source, str) else source)
+        self._source_texts.append(
+            source.encode(errors="replace") if isinstance(source, str) else source
+        )
         try:
             nodes = parse_import_actions(source, in_blocks)
         except (SyntaxError, ValueError, RecursionError):
-            # The job reports that, or has a newer Python.
+            # The job will report the error itself, or it runs a newer Python that accepts the code.
             return
         for node, is_late in nodes:
             line = getattr(node, "lineno", 0)
-            for kind, variable, value in _assignments(node):
+            for kind, variable, value in _environment_assignments(node):
                 yield ImportAction(kind, variable, value, path, line)
-            if _changes_unknown(node):
+            if _has_unknown_effect(node):
                 yield ImportAction("unknown", "", None, path, line)
-            for module, level in _imports(node):
-                roots = (
-                    [str(folder) for folder in path.parents[level - 1 : level]]
-                    if level and path
-                    else self._folders
-                )
-                sources = _sources(module, roots)
-                for own in sources:
-                    yield from self.read_file(own, self._with_optional)
-                if not sources and not level:
-                    yield ImportAction(
-                        "late import" if is_late else "import",
-                        module.partition(".")[0],
-                        module,
-                        path,
-                        line,
-                    )
+            for module, leading_dots in _imported_modules(node):
+                is_relative = leading_dots > 0
+                if is_relative and path:
+                    # One dot means the file's folder. The slice is empty for too many dots.
+                    roots = [
+                        str(folder) for folder in path.parents[leading_dots - 1 : leading_dots]
+                    ]
+                else:
+                    roots = self._folders
+                local_files = _find_local_files(module, roots)
+                for local_file in local_files:
+                    yield from self.read_file(local_file, self._with_optional)
+                if not local_files and not is_relative:  # so it is a library
+                    kind = "late import" if is_late else "import"
+                    package = module.partition(".")[0]
+                    yield ImportAction(kind, package, module, path, line)
 
 
 @lru_cache(MAX_FILES)  # a launcher scans its program several times
 def parse_import_actions(source: str | bytes, in_blocks: bool) -> list[tuple[ast.AST, bool]]:
     """Return the nodes that import or change something, and whether each is in a function."""
     tree = ast.parse(source)
-    nodes = _walk_in_order(tree, False) if in_blocks else ((node, False) for node in tree.body)
+    if in_blocks:
+        nodes = _walk_in_order(tree, in_function=False)
+    else:
+        nodes = ((node, False) for node in tree.body)
     return [
         (node, is_late)
         for node, is_late in nodes
-        if _imports(node) or any(_assignments(node)) or _changes_unknown(node)
+        if _imported_modules(node)
+        or any(_environment_assignments(node))
+        or _has_unknown_effect(node)
     ]
 
 
@@ -132,64 +142,64 @@ def _walk_in_order(node: ast.AST, in_function: bool) -> Iterator[tuple[ast.AST, 
         )
 
 
-def _imports(node: ast.AST) -> list[tuple[str, int]]:
+def _imported_modules(node: ast.AST) -> list[tuple[str, int]]:
     """Return the imported modules, each with its number of leading dots."""
     if isinstance(node, ast.Import):
         return [(alias.name, 0) for alias in node.names]
     if isinstance(node, ast.ImportFrom):
-        within = f"{node.module}." if node.module else ""
-        return [
-            *([(node.module, node.level)] if node.module else []),
-            *((within + alias.name, node.level) for alias in node.names),
-        ]
+        # Each imported name may be a submodule.
+        modules = [alias.name for alias in node.names]
+        if node.module:
+            modules = [node.module, *(f"{node.module}.{name}" for name in modules)]
+        return [(module, node.level) for module in modules]
     return []
 
 
-def _assignments(node: ast.AST) -> Iterator[tuple[str, str, str | None]]:
-    """Yield assignments to environment variables whose names are literals in the code."""
+def _environment_assignments(node: ast.AST) -> Iterator[tuple[str, str, str | None]]:
+    """Yield (kind, name, value) for each environment variable that the node sets.
+
+    Only names that are string literals count. ``kind`` is "set", or "default" for ``setdefault``.
+    ``value`` is None unless it is a string literal.
+    """
     if isinstance(node, ast.Assign):
         for target in node.targets:
-            if (
-                isinstance(target, ast.Subscript)
-                and _is_environ(target.value)
-                and (name := _text(target.slice))
-            ):
-                yield "set", name, _text(node.value)
+            if isinstance(target, ast.Subscript) and _is_environ(target.value):
+                name = _string_literal(target.slice)
+                if name:
+                    yield "set", name, _string_literal(node.value)
     if not isinstance(node, ast.Call) or not isinstance(node.func, ast.Attribute):
         return
     method = node.func.attr
-    given = node.args
+    is_environ_method = _is_environ(node.func.value)
+    sets_one_variable = method == "putenv" or (method == "setdefault" and is_environ_method)
     pairs: list[tuple[ast.AST | None, ast.AST]] = []
-    if len(given) == 2 and (
-        method == "putenv" or (method == "setdefault" and _is_environ(node.func.value))
-    ):
-        pairs = [(given[0], given[1])]
-    if method == "update" and _is_environ(node.func.value):
-        pairs = [(ast.Constant(word.arg), word.value) for word in node.keywords]
-        pairs += [
-            pair
-            for one in given
-            if isinstance(one, ast.Dict)
-            for pair in zip(one.keys, one.values, strict=True)
-        ]
-    yield from (
-        ("default" if method == "setdefault" else "set", name, _text(value))
-        for key, value in pairs
-        if (name := _text(key))
-    )
+    if sets_one_variable and len(node.args) == 2:
+        pairs = [(node.args[0], node.args[1])]
+    if method == "update" and is_environ_method:
+        pairs = [(ast.Constant(keyword.arg), keyword.value) for keyword in node.keywords]
+        for argument in node.args:
+            if isinstance(argument, ast.Dict):
+                pairs += zip(argument.keys, argument.values, strict=True)
+    kind = "default" if method == "setdefault" else "set"
+    for key, value in pairs:
+        name = _string_literal(key)
+        if name:
+            yield kind, name, _string_literal(value)
 
 
-def _changes_unknown(node: ast.AST) -> bool:
-    """Whether the node may change the module path, what an import builds, or variables that
-    ``_assignments`` cannot name.
+def _has_unknown_effect(node: ast.AST) -> bool:
+    """Return whether the node may affect later imports in a way that the scan cannot follow.
+
+    It may change the module path, torch's defaults for the tensors that an import builds, or
+    environment variables that ``_environment_assignments`` cannot name.
     """
     match node:
         case ast.Subscript(value=owner, ctx=ast.Del()) | ast.AugAssign(target=owner):
             return _is_environ(owner)
         case ast.Subscript(value=owner, slice=key, ctx=ast.Store()):
-            return _is_environ(owner) and not _text(key)
+            return _is_environ(owner) and not _string_literal(key)
         case ast.Call(func=ast.Attribute(value=owner, attr="update" | "setdefault" | "pop")):
-            return _is_environ(owner) and not any(_assignments(node))
+            return _is_environ(owner) and not any(_environment_assignments(node))
         case (
             ast.Name(id="load_dotenv")
             | ast.Attribute(attr="load_dotenv")
@@ -207,19 +217,18 @@ def _is_environ(node: ast.AST) -> bool:
     )
 
 
-def _text(node: ast.AST | None) -> str | None:
+def _string_literal(node: ast.AST | None) -> str | None:
     return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else None
 
 
-def _sources(module: str, roots: list[str]) -> list[Path]:
-    """Return the program's own files that an import runs, from the outermost package to
-    the module.
-    """
-    names = accumulate(module.split("."), "{}.{}".format)
-    return [path for name in names if (path := _source(name, roots)) is not None]
+def _find_local_files(module: str, roots: list[str]) -> list[Path]:
+    """Return the program's own files that importing ``module`` runs, outermost package first."""
+    names = accumulate(module.split("."), "{}.{}".format)  # a, a.b, a.b.c
+    paths = [_find_local_file(name, roots) for name in names]
+    return [path for path in paths if path is not None]
 
 
-def _source(module: str, roots: list[str]) -> Path | None:
+def _find_local_file(module: str, roots: list[str]) -> Path | None:
     """Return the program's own file for a module, if there is one."""
     for root in roots:
         stem = Path(root, *module.split("."))

@@ -36,6 +36,7 @@ class PythonProgram:
 
     @property
     def command(self) -> list[str]:
+        """The command line that starts this program."""
         switch = [f"-{letter}" for letter, kind in KINDS.items() if letter and kind == self.kind]
         return [self.interpreter, *self.flags, *switch, *self.argv]
 
@@ -51,15 +52,17 @@ class PythonProgram:
         return os.getcwd() if self.kind == "module" else ""
 
     def execute(self) -> None:
+        """Run the program in this process as ``__main__``, the way the interpreter would."""
         main = type(sys)("__main__")  # pickle and multiprocessing look up classes in it
         main.__dict__.update(__builtins__=sys.modules["builtins"])
         if sys.version_info < (3, 14):
             main.__annotations__ = {}
         sys.modules["__main__"] = main
-        sys.orig_argv, sys.argv = self.command, list(self.argv)
-        first = self.path0()
-        if first is not None:
-            sys.path.insert(0, first)
+        sys.orig_argv = self.command
+        sys.argv = list(self.argv)
+        first_path_entry = self.path0()
+        if first_path_entry is not None:
+            sys.path.insert(0, first_path_entry)
         if self.kind == "code":
             sys.argv[0] = "-c"
             exec(compile(self.argv[0], "<string>", "exec", dont_inherit=True), main.__dict__)
@@ -79,33 +82,35 @@ def parse_python(command: list[str], python: str = sys.executable) -> PythonProg
     Return None for any other command. A path to an interpreter counts only if it is ``python``, the
     one that runs the launcher.
     """
-    interpreter, *rest = command
-    if os.path.basename(interpreter) not in ("python", "python3") or (
-        "/" in interpreter and interpreter != python
-    ):
+    interpreter, *remaining_words = command
+    if os.path.basename(interpreter) not in ("python", "python3"):
+        return None
+    if "/" in interpreter and interpreter != python:
         return None
     flags: list[str] = []
-    while rest:
-        word = rest.pop(0)
+    while remaining_words:
+        word = remaining_words.pop(0)
         if not word.startswith("-"):
-            return PythonProgram(interpreter, flags, "script", [word, *rest])
+            return PythonProgram(interpreter, flags, "script", [word, *remaining_words])
+        # In "-uWignore", the switches are "-u", the option's letter is "W", and "ignore" follows.
         option = word[1:].lstrip(SWITCHES)
         switches = word.removesuffix(option)
-        if not option and switches != "-":
+        has_switches = switches != "-"
+        if has_switches and not option:
             flags.append(word)
             continue
-        # "-" alone reads the program from stdin.
-        if option[:1] not in tuple("mcWX") or not (option[1:] or rest):
+        letter = option[:1]
+        attached_value = option[1:]
+        if letter not in ("m", "c", "W", "X"):  # also for "-" alone, which reads from stdin
             return None
-        value = option[1:] or rest.pop(0)
-        if option[0] in KINDS:
-            return PythonProgram(
-                interpreter,
-                [*flags, *([switches] if switches != "-" else [])],
-                KINDS[option[0]],
-                [value, *rest],
-            )
-        flags += [switches + option[0], value]
+        if not attached_value and not remaining_words:
+            return None
+        value = attached_value or remaining_words.pop(0)
+        if letter in KINDS:
+            if has_switches:
+                flags.append(switches)
+            return PythonProgram(interpreter, flags, KINDS[letter], [value, *remaining_words])
+        flags += [switches + letter, value]
     return None
 
 
@@ -120,7 +125,7 @@ def _holds_modules(path: str) -> bool:
     return False
 
 
-def _run_file(path: str, space: dict[str, object]) -> None:
+def _run_file(path: str, namespace: dict[str, object]) -> None:
     loader: machinery.SourcelessFileLoader | machinery.SourceFileLoader
     if path.endswith(".pyc"):
         loader = machinery.SourcelessFileLoader("__main__", path)
@@ -130,8 +135,8 @@ def _run_file(path: str, space: dict[str, object]) -> None:
         loader = machinery.SourceFileLoader("__main__", path)
         with open(path, "rb") as file:
             code = compile(file.read(), path, "exec", dont_inherit=True)
-    space.update(__file__=path, __cached__=None, __loader__=loader)
-    exec(code, space)
+    namespace.update(__file__=path, __cached__=None, __loader__=loader)
+    exec(code, namespace)
 
 
 def run_program(program: PythonProgram, report_error: "Callable[[BaseException], None]") -> int:
@@ -139,7 +144,7 @@ def run_program(program: PythonProgram, report_error: "Callable[[BaseException],
 
     ``report_error`` is called with the exception that ended it.
     """
-    rank = os.getpid()
+    rank_pid = os.getpid()
     sys.meta_path.insert(0, ProjectPackages)  # type: ignore[arg-type]
     try:
         program.execute()
@@ -148,13 +153,16 @@ def run_program(program: PythonProgram, report_error: "Callable[[BaseException],
         code = _exit_code(stop)
         if type(stop.__context__).__module__ == "runpy":  # ``python -m`` did not find the module
             report_error(ImportError(str(stop.__context__)))
-        elif code and stop.__context__ is not None and os.getpid() == rank:
+        elif code and stop.__context__ is not None and os.getpid() == rank_pid:
+            # The script has caught an exception, and exits with an error because of it.
             report_error(stop)
     except BaseException as error:
-        code = 130 if isinstance(error, KeyboardInterrupt) else 1
+        code = 130 if isinstance(error, KeyboardInterrupt) else 1  # 130 is 128 + SIGINT
         _print_traceback(error)
-        if os.getpid() == rank:  # not in a child that the script forked
+        if os.getpid() == rank_pid:  # not in a child that the script forked
             report_error(error)
+    # Tell the exit handlers about the failure. If none has imported that module, none needs to
+    # know.
     exit_status = sys.modules.get("keepstep.common.exit_status")
     if code and exit_status is not None:
         exit_status.mark_failed(code)
@@ -162,20 +170,26 @@ def run_program(program: PythonProgram, report_error: "Callable[[BaseException],
 
 
 class ProjectPackages:
-    """Import hook that prefers a project's own package to the server's package of the same name,
-    even without ``__init__.py``.
+    """An import hook that prefers a project's package to the server's package of the same name.
+
+    It does so even if the project's package has no ``__init__.py``.
     """
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> object:
         if path is not None or name not in SERVER_PACKAGES:
             return None
-        ours = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
-        folders = [folder for folder in sys.path if os.path.realpath(folder) != ours]
+        keepstep_install_folder = os.path.dirname(
+            os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
+        )
+        folders = [
+            folder for folder in sys.path if os.path.realpath(folder) != keepstep_install_folder
+        ]
         return machinery.PathFinder.find_spec(name, folders)
 
 
 def _exit_code(stop: SystemExit) -> int:
+    """Return the exit code for ``sys.exit(value)``, and print a value that is not a number."""
     if stop.code is None:
         return 0
     if isinstance(stop.code, int):
@@ -187,13 +201,10 @@ def _exit_code(stop: SystemExit) -> int:
 def _print_traceback(error: BaseException) -> None:
     """Print the traceback as Python does, but without KeepStep's frames."""
     trace = error.__traceback__
-    # It is frozen from Python 3.11 on.
+    # From Python 3.11 on, runpy is frozen, so its frames have another file name.
     runpy_file = os.path.join(os.path.dirname(os.__file__), "runpy.py")
-    while trace is not None and trace.tb_frame.f_code.co_filename in (
-        __file__,
-        "<frozen runpy>",
-        runpy_file,
-    ):
+    hidden_files = (__file__, "<frozen runpy>", runpy_file)
+    while trace is not None and trace.tb_frame.f_code.co_filename in hidden_files:
         trace = trace.tb_next
     error.__traceback__ = trace
     try:
@@ -223,8 +234,10 @@ def cold_command(program: PythonProgram, facts: str) -> list[str]:
 
 
 def _main() -> int:
+    """Run the program that ``cold_command`` has put on this interpreter's command line."""
     if not _SAFE_PATH:
         del sys.path[0]  # this file's folder
+    # The interpreter's options stand between its name and this file.
     flags = sys.orig_argv[1 : -len(sys.argv)]
     facts, interpreter, kind, *argv = sys.argv[1:]
     environment = dict(os.environ)
@@ -235,22 +248,22 @@ def _main() -> int:
 
 
 def _report(error: BaseException, facts: str, environment: dict[str, str]) -> None:
-    """Report the exception.
+    """Record the exception that ended the script, for the job's incident.
 
-    This needs the standard library, so set aside any modules with which the script replaced it.
+    That needs the standard library, so set aside any of the script's modules that shadow it.
     """
-    library = os.path.dirname(os.__file__)
-    path = sys.path[:]
-    replaced = {}
+    stdlib_folder = os.path.dirname(os.__file__)
+    original_path = sys.path[:]
+    shadowing_modules = {}
     for name, module in list(sys.modules.items()):
         file = getattr(module, "__file__", None)
         if (
             name.partition(".")[0] in sys.stdlib_module_names
             and file
-            and not file.startswith(library)
+            and not file.startswith(stdlib_folder)
         ):
-            replaced[name] = sys.modules.pop(name)
-    sys.path.sort(key=lambda entry: not entry.startswith(library))
+            shadowing_modules[name] = sys.modules.pop(name)
+    sys.path.sort(key=lambda entry: not entry.startswith(stdlib_folder))  # standard library first
     try:
         from keepstep.rank.reporting.errors import report_error
 
@@ -262,8 +275,8 @@ def _report(error: BaseException, facts: str, environment: dict[str, str]) -> No
             file=sys.stderr,
         )
     finally:
-        sys.path[:] = path
-        sys.modules.update(replaced)
+        sys.path[:] = original_path
+        sys.modules.update(shadowing_modules)
 
 
 if __name__ == "__main__":

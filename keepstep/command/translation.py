@@ -1,7 +1,6 @@
-"""Translates `torchrun`, `accelerate launch` and `deepspeed` in a job's command into the command of
-one rank.
+"""Translates `torchrun`, `accelerate launch` and `deepspeed` into the command of one rank.
 
-PURE. Their options for meeting, restarts and logs have no effect, because KeepStep does those
+PURE. Their options for rendezvous, restarts and logs have no effect, because KeepStep does those
 itself.
 """
 
@@ -19,6 +18,7 @@ DEFAULT_CONFIG = ACCELERATE + (
     "copy it into working_dir, and pass it with --config_file"
 )
 ALL_GPUS = ("gpu", "auto", "xpu", "-1")
+_MAX_DIGITS = 9  # later digits of a number are ignored, because ``int`` refuses very long text
 
 
 class BadCommand(ValueError):
@@ -78,67 +78,66 @@ class LaunchCommand:
     script: list[str]
 
     def command(self, local_rank: int | str = 0) -> list[str]:
-        python = (
-            []
-            if "no_python" in self.options
-            else ["python", "-m"]
-            if self.options.keys() & {"m", "module"}
-            else ["python"]
-        )
-        added = (
-            [f"--local_rank={local_rank}"]
-            if self.tool == "deepspeed" and "no_local_rank" not in self.options
-            else []
-        )
-        return [*python, self.script[0], *added, *self.script[1:]]
+        """Return the command that the tool would run for one rank."""
+        if "no_python" in self.options:
+            interpreter = []
+        elif self.options.keys() & {"m", "module"}:
+            interpreter = ["python", "-m"]
+        else:
+            interpreter = ["python"]
+        script, *arguments = self.script
+        if self.tool == "deepspeed" and "no_local_rank" not in self.options:
+            arguments.insert(0, f"--local_rank={local_rank}")
+        return [*interpreter, script, *arguments]
 
     def reads_default_config(self) -> bool:
-        """Whether the tool would take settings from the file that `accelerate config` has left on a
-        machine.
-        """
+        """Return whether the tool would read the file that `accelerate config` leaves behind."""
         return self.tool == ACCELERATE and not self.options.keys() & {"config_file", "cpu"}
 
     def per_node(self, nodes: int, gpus: int) -> int | None:
         """Return the ranks per node that the options ask for; None if they leave it open.
 
-        Raises BadCommand.
+        ``gpus`` is the number per node. Raises BadCommand.
         """
         total = self.options.get("num_processes")
         if total:
-            if not total.isdecimal() or int(total[:9]) % nodes:
+            if not total.isdecimal() or int(total[:_MAX_DIGITS]) % nodes:
                 raise BadCommand(
                     f"num_processes of {self.tool} is {total}, but must be a multiple of "
                     f"resources.nodes = {nodes}"
                 )
-            return int(total[:9]) // nodes
-        default = "gpu" if self.tool == "deepspeed" else None
-        value = next(
-            (
-                self.options[name]
-                for name in TOOLS[self.tool].per_node.split()
-                if name in self.options
-            ),
-            default,
-        )
-        if value is None or value in ALL_GPUS:
-            return gpus if value and gpus else None
+            return int(total[:_MAX_DIGITS]) // nodes
+        value = "gpu" if self.tool == "deepspeed" else None  # the tool's default
+        for name in TOOLS[self.tool].per_node.split():
+            if name in self.options:
+                value = self.options[name]
+                break
+        if value is None:
+            return None
+        if value in ALL_GPUS:
+            return gpus or None
         if not value.isdecimal():
             raise BadCommand(
                 f"{self.tool} asks for {value!r} ranks per node; "
                 "use a number, or leave the option out"
             )
-        return int(value[:9])
+        return int(value[:_MAX_DIGITS])
 
     def check(self, nodes: int, per_node: int | None, gpus: int) -> None:
         """Raise BadCommand if the options contradict the job's resources.
 
         ``per_node``: None if the job leaves that open.
         """
-        asked = self.options.get(name := TOOLS[self.tool].nodes, "-1")
-        limits = [int(limit[:9]) if limit.isdecimal() else 0 for limit in asked.split(":")]
-        if asked != "-1" and not limits[0] <= nodes <= limits[-1]:
+        name = TOOLS[self.tool].nodes
+        # This is a number, "MIN:MAX", or "-1" for any number.
+        requested_nodes = self.options.get(name, "-1")
+        limits = [
+            int(limit[:_MAX_DIGITS]) if limit.isdecimal() else 0
+            for limit in requested_nodes.split(":")
+        ]
+        if requested_nodes != "-1" and not limits[0] <= nodes <= limits[-1]:
             raise BadCommand(
-                f"{name} of {self.tool} is {asked}, but resources.nodes is {nodes}; "
+                f"{name} of {self.tool} is {requested_nodes}, but resources.nodes is {nodes}; "
                 "change one of them"
             )
         ranks = self.per_node(nodes, gpus)
@@ -150,12 +149,10 @@ class LaunchCommand:
 
 
 def find_tool(command: Sequence[str]) -> tuple[str, list[str]] | None:
-    """Return the tool with which the command would start its own ranks, and the words that follow
-    its name.
-    """
+    """Return the launch tool that the command starts, and the words after its name, or None."""
     if list(command[:2]) == ACCELERATE.split():
         return ACCELERATE, list(command[2:])
-    # A path would mean different things on the server and on a node.
+    # Accept no path to an interpreter: it would mean different things on the server and on a node.
     program = parse_python(list(command), python="python")
     if program is not None and program.kind == "module" and program.argv[0] in _MODULES:
         return _MODULES[program.argv[0]], program.argv[1:]
@@ -163,8 +160,9 @@ def find_tool(command: Sequence[str]) -> tuple[str, list[str]] | None:
 
 
 def is_launcher(program: PythonProgram) -> bool:
-    """Return whether a Python program belongs to a tool that starts ranks, even in a form that
-    ``find_tool`` does not replace.
+    """Return whether a Python program belongs to a tool that starts ranks.
+
+    This includes the forms that ``find_tool`` does not recognize.
     """
     name = program.argv[0]
     if program.kind == "module":
@@ -177,29 +175,35 @@ def parse_launch(framework: str, command: Sequence[str]) -> LaunchCommand | None
 
     Raises BadCommand.
     """
-    if base_framework(framework) != "pytorch" or (found := find_tool(command)) is None:
+    if base_framework(framework) != "pytorch":
+        return None
+    found = find_tool(command)
+    if found is None:
         return None
     name, words = found
     tool = TOOLS[name]
-    rest = list(words)
+    remaining_words = list(words)
     options = {}
-    while rest and rest[0].startswith("-") and (word := rest.pop(0)) != "--":
+    known_options = f"{tool.nodes} {tool.per_node} {tool.switches} {tool.ignored or ''}".split()
+    accepts_any_option = tool.ignored is None
+    while remaining_words and remaining_words[0].startswith("-"):
+        word = remaining_words.pop(0)
+        if word == "--":
+            break
         written, equals, value = word.partition("=")
         option = written.lstrip("-").replace("-", "_")
-        if (
-            tool.ignored is not None
-            and option not in f"{tool.nodes} {tool.per_node} {tool.switches} {tool.ignored}".split()
-        ):
+        if not accepts_any_option and option not in known_options:
             raise BadCommand(
                 f"KeepStep starts the ranks in place of {name}, and has no {written}; "
                 "remove it, or write its full name"
             )
-        options[option] = (
-            value if equals or option in tool.switches.split() or not rest else rest.pop(0)
-        )
-    if not rest:
+        value_is_next_word = not equals and option not in tool.switches.split()
+        if value_is_next_word and remaining_words:
+            value = remaining_words.pop(0)
+        options[option] = value
+    if not remaining_words:
         raise BadCommand(f"{name} names no script after its options; add one")
-    return LaunchCommand(name, words, options, rest)
+    return LaunchCommand(name, words, options, remaining_words)
 
 
 def rank_command(framework: str, command: Sequence[str], local_rank: int = 0) -> list[str]:

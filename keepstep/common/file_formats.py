@@ -11,7 +11,7 @@ import zipfile
 from typing import BinaryIO
 
 MAX_JSON_BYTES = 16 << 20
-_ZIP = b"PK\x03\x04"  # torch.save, .keras and .npz
+_ZIP_MAGIC = b"PK\x03\x04"  # torch.save, .keras and .npz
 
 
 def is_complete_file(file: BinaryIO, name: str) -> bool | None:
@@ -22,7 +22,7 @@ def is_complete_file(file: BinaryIO, name: str) -> bool | None:
     size = file.seek(0, os.SEEK_END)
     file.seek(0)
     head = file.read(8)
-    if head.startswith(_ZIP):
+    if head.startswith(_ZIP_MAGIC):
         return _check_zip(file)
     if name.endswith(".safetensors"):
         return _check_safetensors(file, int.from_bytes(head, "little"), size)
@@ -38,24 +38,29 @@ def _check_zip(file: BinaryIO) -> bool | None:
         return None
 
 
-def _check_safetensors(file: BinaryIO, header_bytes: int, size: int) -> bool | None:
+def _check_safetensors(file: BinaryIO, header_bytes: int, file_bytes: int) -> bool | None:
+    """Return whether the file holds all data that its header lists; None for a huge header.
+
+    The file is positioned after its first 8 bytes, which give ``header_bytes``.
+    """
     if header_bytes > MAX_JSON_BYTES:
         return None
     try:
         header = json.loads(file.read(header_bytes))
-        ends = [
+        data_ends = [
             int(entry["data_offsets"][1]) for key, entry in header.items() if key != "__metadata__"
         ]
     except (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError):
         return False
-    return size >= 8 + header_bytes + max(ends, default=0)
+    return file_bytes >= 8 + header_bytes + max(data_ends, default=0)
 
 
 def _check_json(data: bytes) -> bool | None:
+    """Return True for one whole JSON value, False for a cut-off one, and None if unsure."""
     try:
         text = data.decode(errors="replace").rstrip()
         _, end = json.JSONDecoder().raw_decode(text)
     except (ValueError, RecursionError):
-        # It may be Python's notation.
+        # Text that ends with a bracket may be complete, but in Python's notation.
         return None if data.rstrip().endswith((b"}", b"]")) else False
     return True if end == len(text) else None  # a log has more values, and may end anywhere

@@ -14,11 +14,12 @@ class ProgressHeartbeat:
 
     def __init__(self) -> None:
         self._status_page: StatusPage | None = None
-        self._thread = 0
+        self._training_thread_id = 0
 
     def attach(self, status_page: StatusPage | None) -> None:
         """Use ``status_page`` from now on. Call it in the thread that trains."""
-        self._status_page, self._thread = status_page, get_native_id()
+        self._status_page = status_page
+        self._training_thread_id = get_native_id()
 
     def show(self) -> None:
         """Record that the trainer has finished a batch, or a resize has read an old rank."""
@@ -26,11 +27,11 @@ class ProgressHeartbeat:
             self._status_page.progress()
 
     def batch_wanted(self) -> None:
-        """Record that the thread that trains asks for its next batch.
+        """Record that a batch is requested, if the training thread is the one that asks.
 
-        Other threads and processes may keep loading while it hangs.
+        Other threads and processes do not count, because they may keep loading while it hangs.
         """
-        if get_native_id() == self._thread:
+        if get_native_id() == self._training_thread_id:
             self.show()
 
 

@@ -16,7 +16,8 @@ from keepstep.protocol.status_page import StatusPage, StatusView
 COUNTING = "keepstep.frameworks.pytorch.monitoring.step_counter"  # loaded only with PyTorch
 # Name of the attached state of a stage that comes after a training without snapshots.
 FOLLOWS_STEP_DOWN = "follows_step_down"
-# The kernel's ids of threads inside such a training; the status page shows another one.
+# The kernel's ids of the threads that run a training without snapshots, while the status page shows
+# another training.
 stepped_aside: set[int] = set()
 
 
@@ -32,13 +33,15 @@ def open_status_page(environment: RankConfig) -> contextlib.closing[StatusPage]:
 
 
 def is_reporting(status: StatusView) -> bool:
+    """Return whether the status page belongs to a training that reports steps and has not ended."""
     return status.reports_steps and status.phase is not RankPhase.DONE
 
 
 def publish_protection(environment: RankConfig, report: ProtectionReport) -> None:
-    """Leave the report for the agent.
+    """Write the rank's protection report to shared memory, where its agent reads it.
 
-    Raises ProtectionTooLow; the job then ends even if the script catches that.
+    Raises ProtectionTooLow if the level is below the job's minimum. The job then ends even if the
+    script catches that.
     """
     assert environment.shm is not None
     with contextlib.suppress(OSError):  # full shared memory must not end training
@@ -61,9 +64,10 @@ def withdraw_protection(environment: RankConfig) -> bool:
 
 
 def require_protection(report: ProtectionReport) -> None:
-    """Apply ``report`` to a training that has neither restored nor stepped down.
+    """Enforce the job's minimum protection for a training that KeepStep does not know yet.
 
-    Raises ProtectionTooLow.
+    That is a training that has neither called ``run.restore`` nor reported a lower level.
+    ``report`` describes the level that it gets. Raises ProtectionTooLow.
     """
     environment = read_environment()
     if environment.shm is None or threading.get_native_id() in stepped_aside:
@@ -72,12 +76,11 @@ def require_protection(report: ProtectionReport) -> None:
     rank = environment.place.rank
     with contextlib.suppress(OSError, ValueError), open_status_page(environment) as status_page:
         status = status_page.read()
-        is_covered = files.protection(rank).exists() or (
-            is_reporting(status) and status.restored_at
-        )
-        if is_covered and not status.has_left_trainer:
+        has_reported_level = files.protection(rank).exists()
+        has_restored = is_reporting(status) and status.restored_at
+        if (has_reported_level or has_restored) and not status.has_left_trainer:
             return
-        # The job still has the level of that one.
+        # After an earlier training, the job still shows that one's level, so always replace it.
         follows_training = status.has_left_trainer or status.phase is RankPhase.DONE
         if follows_training:
             status_page.detach()

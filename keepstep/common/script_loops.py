@@ -11,27 +11,30 @@ import inspect
 import os
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from keepstep.common.user_code import UserFrame
 from keepstep.state.arrays import isinstance_by_name
 
-_RUN = "keepstep.run.Run"
+_RUN_CLASS = "keepstep.run.Run"
 _parse = lru_cache(maxsize=8)(ast.parse)
 
 
 class StageLoop(NamedTuple):
+    """A ``for`` loop in the script that begins a new stage in each iteration."""
+
     line: int
-    variables: list[str]
-    attributes: set[str]  # in the expression that it runs over
+    variables: list[str]  # the names of its loop variables
+    attributes: set[str]  # the attributes that the expression after ``in`` reads
 
 
 class CallSurroundings(NamedTuple):
-    """The place of a call in the source, and the loops around it. ``line`` stands for the call.
+    """The place of a call in the source, and the loops around it.
 
-    The branches of an ``if`` with ``else``, or of a ``try``, share one: a restart may take the
-    other.
+    ``line`` identifies the call. All branches of an ``if`` with ``else``, or of a ``try``, share
+    the line of that statement, because a restart may take another branch.
     """
 
     source: str | None
@@ -40,31 +43,37 @@ class CallSurroundings(NamedTuple):
 
 
 def read_surroundings(call: UserFrame) -> CallSurroundings:
-    """Describe the place of a call that begins a stage.
+    """Describe the place of a call that begins a stage (one of a job's trainings).
 
     A loop that counts from ``run.steps`` makes no stages.
     """
-    source, path = _read(call)
-    choices = (
+    source, enclosing = _read_statement_path(call)
+    branch_lines = [
         node.lineno
-        for node in path
+        for node in enclosing
         if (isinstance(node, ast.If) and node.orelse)
         or (isinstance(node, ast.Try) and node.handlers)
-    )
+    ]
     loops = []
-    for loop in path:
+    for loop in enclosing:
         if isinstance(loop, ast.For) and not reads_steps(loop.iter, call.variables):
             names = [node.id for node in ast.walk(loop.target) if isinstance(node, ast.Name)]
-            loops.append(
-                StageLoop(loop.lineno, names, {node.attr for node in _attributes(loop.iter)})
-            )
-    return CallSurroundings(source, next(choices, call.line), loops)
+            attributes = {node.attr for node in _uncalled_attributes(loop.iter)}
+            loops.append(StageLoop(loop.lineno, names, attributes))
+    # A restart may take another branch, so the outermost branching statement stands for the call.
+    line = branch_lines[0] if branch_lines else call.line
+    return CallSurroundings(source, line, loops)
 
 
 def reads_steps(code: ast.AST, variables: Mapping[str, Any]) -> bool:
     """Return whether the code may read ``Run.steps``."""
-    owners = (_resolve(node.value, variables) for node in _attributes(code) if node.attr == "steps")
-    return any(owner is None or isinstance_by_name(owner, _RUN) for owner in owners)
+    owners = (
+        _resolve(node.value, variables)
+        for node in _uncalled_attributes(code)
+        if node.attr == "steps"
+    )
+    # An owner that cannot be resolved (None) may be the run.
+    return any(owner is None or isinstance_by_name(owner, _RUN_CLASS) for owner in owners)
 
 
 class StepLoop(NamedTuple):
@@ -80,44 +89,46 @@ class StepLoop(NamedTuple):
 def find_step_loops(
     calls: Sequence[UserFrame], parts: Collection[Any], over_stages: Collection[tuple[str, int]]
 ) -> list[StepLoop]:
-    """Return the loops of this stage around ``calls``, innermost first.
+    """Return the script's loops around a call of ``run.step``, innermost first.
 
-    ``over_stages`` has the (file, line) of those outside.
+    ``calls`` is the user's call stack, innermost first. ``parts`` are the objects that are
+    restored. The search ends at a loop in ``over_stages``, which has the (file, line) of the loops
+    that begin a new stage in each iteration.
     """
     loops: list[StepLoop] = []
-    work: list[str] = []
+    work_places: list[str] = []  # after the step, or after the last loop that was found
     for call in calls:
-        source, path = _read(call)
-        name = os.path.basename(call.file)
-        for parent, child in zip(path[-2::-1], path[:0:-1], strict=True):
-            later = (
-                node
-                for statement in _siblings_after(parent, child)
-                for node in ast.walk(statement)
-                if isinstance(node, ast.stmt)
+        source, enclosing = _read_statement_path(call)
+        file_name = os.path.basename(call.file)
+        for parent, child in reversed(list(pairwise(enclosing))):
+            for statement in _siblings_after(parent, child):
+                for node in ast.walk(statement):
+                    if isinstance(node, ast.stmt) and _is_work(node, call.variables, parts):
+                        work_places.append(f"{file_name}:{node.lineno}")
+            if not isinstance(parent, ast.For | ast.While):
+                continue
+            if (call.file, parent.lineno) in over_stages:
+                return loops
+            is_fixed = isinstance(parent, ast.For) and _has_fixed_length(
+                parent, _parse(source or ""), call.variables, parts
             )
-            work += [
-                f"{name}:{node.lineno}" for node in later if _is_work(node, call.variables, parts)
-            ]
-            if isinstance(parent, ast.For | ast.While):
-                if (call.file, parent.lineno) in over_stages:
-                    return loops
-                is_fixed = isinstance(parent, ast.For) and _is_fixed(
-                    parent, _parse(source or ""), call.variables, parts
+            loops.append(
+                StepLoop(
+                    place=f"{file_name}:{parent.lineno}",
+                    is_for=isinstance(parent, ast.For),
+                    is_fixed=is_fixed,
+                    work=work_places[0] if work_places else None,
                 )
-                loops.append(
-                    StepLoop(
-                        f"{name}:{parent.lineno}",
-                        isinstance(parent, ast.For),
-                        is_fixed,
-                        next(iter(work), None),
-                    )
-                )
-                work = []
+            )
+            work_places = []
     return loops
 
 
 def _is_work(statement: ast.stmt, variables: Mapping[str, Any], parts: Collection[Any]) -> bool:
+    """Return whether a statement is ``with run.phase(...)``, or may change a restored object.
+
+    The latter are ``part.method()`` and augmented assignments such as ``part.count += 1``.
+    """
     match statement:
         case ast.With(
             items=[
@@ -125,12 +136,11 @@ def _is_work(statement: ast.stmt, variables: Mapping[str, Any], parts: Collectio
                 *_,
             ]
         ):
-            return isinstance_by_name(_resolve(owner, variables), _RUN)
+            return isinstance_by_name(_resolve(owner, variables), _RUN_CLASS)
         case ast.Expr(value=ast.Call(func=ast.Attribute(value=owner))):
             part = _resolve(owner, variables)
-            if isinstance_by_name(
-                part, "torch.nn.Module", "torch.optim.Optimizer", "keras.Model"
-            ):  # as in model.train(), which does no harm
+            # Calls such as model.train() do no harm.
+            if isinstance_by_name(part, "torch.nn.Module", "torch.optim.Optimizer", "keras.Model"):
                 return False
         case ast.AugAssign(target=ast.Attribute(value=owner) | ast.Subscript(value=owner) | owner):
             part = _resolve(owner, variables)
@@ -139,34 +149,32 @@ def _is_work(statement: ast.stmt, variables: Mapping[str, Any], parts: Collectio
     return _is_among(part, parts)
 
 
-def _is_fixed(
+def _has_fixed_length(
     loop: ast.For, module: ast.AST, variables: Mapping[str, Any], parts: Collection[Any]
 ) -> bool:
-    ranges = [
+    """Return whether the loop runs over a ``range`` that no restored value can shorten."""
+    range_arguments = [
         node.args
         for node in ast.walk(loop.iter)
         if isinstance(node, ast.Call) and getattr(node.func, "id", "") == "range"
     ]
-    if not ranges or any(
-        len(limits) > 1 and not isinstance(limits[0], ast.Constant) for limits in ranges
-    ):
+    has_variable_start = any(
+        len(limits) > 1 and not isinstance(limits[0], ast.Constant) for limits in range_arguments
+    )
+    if not range_arguments or has_variable_start:
         return False
-    # A caller may have computed a number from the restored step.
-    derived = {
+    # These are the names whose values may come from restored state. Begin with all integer
+    # parameters, because a caller may have computed them from the restored step.
+    derived_names = {
         node.arg
         for node in ast.walk(module)
         if isinstance(node, ast.arg) and isinstance(variables.get(node.arg), int)
     }
 
-    def may_be_restored(node: ast.AST) -> bool:
-        match node:
-            case ast.Attribute(attr="should_stop") | ast.Call(func=ast.Name(id="len")):
-                return False
-            case ast.Name(id=name) | ast.Attribute(attr=name):
-                value = _resolve(node, variables)
-                if name in derived or isinstance_by_name(value, _RUN) or _is_among(value, parts):
-                    return True
-        return any(map(may_be_restored, ast.iter_child_nodes(node)))
+    def depends_on_restore(code: ast.AST) -> bool:
+        return reads_steps(code, variables) or _may_be_restored(
+            code, derived_names, variables, parts
+        )
 
     assignments = [
         node
@@ -174,23 +182,47 @@ def _is_fixed(
         if isinstance(node, ast.Assign | ast.AnnAssign | ast.AugAssign)
     ]
     for assignment in sorted(assignments, key=lambda node: node.lineno):
-        if assignment.value and (
-            reads_steps(assignment.value, variables) or may_be_restored(assignment.value)
-        ):
-            stored = (
-                node
-                for node in ast.walk(assignment)
-                if isinstance(getattr(node, "ctx", None), ast.Store)
-            )
-            derived.update(getattr(node, "id", getattr(node, "attr", "")) for node in stored)
-    conditions = [
+        if assignment.value and depends_on_restore(assignment.value):
+            derived_names.update(_assigned_names(assignment))
+    jump_conditions = [
         node.test
         for node in ast.walk(loop)
         if isinstance(node, ast.While) or (isinstance(node, ast.If) and _has_jump(node))
     ]
-    return not any(
-        reads_steps(code, variables) or may_be_restored(code) for code in (loop.iter, *conditions)
+    return not any(depends_on_restore(code) for code in (loop.iter, *jump_conditions))
+
+
+def _may_be_restored(
+    node: ast.AST, derived_names: set[str], variables: Mapping[str, Any], parts: Collection[Any]
+) -> bool:
+    """Return whether an expression reads the run, a restored object, or a name derived from them.
+
+    ``run.should_stop`` and ``len(...)`` do not count.
+    """
+    match node:
+        case ast.Attribute(attr="should_stop") | ast.Call(func=ast.Name(id="len")):
+            return False
+        case ast.Name(id=name) | ast.Attribute(attr=name):
+            value = _resolve(node, variables)
+            if (
+                name in derived_names
+                or isinstance_by_name(value, _RUN_CLASS)
+                or _is_among(value, parts)
+            ):
+                return True
+    return any(
+        _may_be_restored(child, derived_names, variables, parts)
+        for child in ast.iter_child_nodes(node)
     )
+
+
+def _assigned_names(assignment: ast.AST) -> Iterator[str]:
+    """Yield the names of the variables and attributes that an assignment stores."""
+    for node in ast.walk(assignment):
+        if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store):
+            yield node.id
+        elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            yield node.attr
 
 
 def _has_jump(branch: ast.If) -> bool:
@@ -198,14 +230,16 @@ def _has_jump(branch: ast.If) -> bool:
 
 
 def _is_among(value: Any, parts: Collection[Any]) -> bool:
-    # Equal constants are one object.
-    is_shared = value is None or isinstance(value, int | float | str)
-    return not is_shared and any(value is part for part in parts)
+    """Return whether ``value`` is the very same object as one of ``parts``."""
+    # Python may use one object for equal constants, so their identity proves nothing.
+    is_constant = value is None or isinstance(value, int | float | str)
+    return not is_constant and any(value is part for part in parts)
 
 
 def _resolve(node: ast.AST, variables: Mapping[str, Any]) -> Any:
-    """Return the object behind ``name`` or ``name.attribute``, or None if that would take running
-    the script's code.
+    """Return the object behind ``name`` or ``name.attribute``.
+
+    Return None if it is unknown, or if finding it would run the script's code, as a property does.
     """
     if isinstance(node, ast.Attribute):
         value = inspect.getattr_static(_resolve(node.value, variables), node.attr, None)
@@ -213,7 +247,7 @@ def _resolve(node: ast.AST, variables: Mapping[str, Any]) -> Any:
     return variables.get(node.id) if isinstance(node, ast.Name) else None
 
 
-def _attributes(code: ast.AST) -> list[ast.Attribute]:
+def _uncalled_attributes(code: ast.AST) -> list[ast.Attribute]:
     """Return the attributes that are read and not called."""
     called = [node.func for node in ast.walk(code) if isinstance(node, ast.Call)]
     return [
@@ -221,32 +255,35 @@ def _attributes(code: ast.AST) -> list[ast.Attribute]:
     ]
 
 
-def _read(call: UserFrame) -> tuple[str | None, list[ast.AST]]:
+def _read_statement_path(call: UserFrame) -> tuple[str | None, list[ast.AST]]:
     """Return the source of a call's file, and the nodes from its function down to its statement."""
     try:
         source = Path(call.file).read_text(errors="replace")
         path: list[ast.AST] = [_parse(source)]
     except (OSError, ValueError, SyntaxError, RecursionError):
         return None, []
-    while inner := next(
-        (s for s in _statements(path[-1]) if s.lineno <= call.line <= (s.end_lineno or s.lineno)),
-        None,
-    ):
-        path = (
-            [inner] if isinstance(inner, ast.FunctionDef | ast.AsyncFunctionDef) else [*path, inner]
-        )
+    while inner := _find_child_at_line(path[-1], call.line):
+        if isinstance(inner, ast.FunctionDef | ast.AsyncFunctionDef):
+            path = [inner]  # a loop around a definition does not repeat its body
+        else:
+            path.append(inner)
     return source, path
 
 
-def _statements(node: ast.AST) -> Iterator[ast.stmt]:
-    """Yield the statements directly inside a node, including those in ``except`` and ``case``
-    blocks.
-    """
+def _find_child_at_line(node: ast.AST, line: int) -> ast.stmt | None:
+    for statement in _child_statements(node):
+        if statement.lineno <= line <= (statement.end_lineno or statement.lineno):
+            return statement
+    return None
+
+
+def _child_statements(node: ast.AST) -> Iterator[ast.stmt]:
+    """Yield the statements directly inside a node, also in ``except`` and ``case`` blocks."""
     for child in ast.iter_child_nodes(node):
         if isinstance(child, ast.stmt):
             yield child
         elif isinstance(child, ast.excepthandler | ast.match_case):
-            yield from _statements(child)
+            yield from _child_statements(child)
 
 
 def _siblings_after(parent: ast.AST, child: ast.AST) -> Sequence[ast.stmt]:

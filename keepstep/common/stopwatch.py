@@ -17,7 +17,9 @@ from keepstep.common.progress import PROGRESS
 from keepstep.protocol.report import RankPhase, StepTimes
 
 T = TypeVar("T")
-DATA_WAIT, COMMUNICATION, CHECKPOINT, BETWEEN_STEPS, COMPILE = range(2, 7)  # positions in StepTimes
+# These are positions of fields in ``StepTimes``. A "part" below is one of the last five.
+_STEP_COUNT, _TOTAL_SECONDS = range(2)
+DATA_WAIT, COMMUNICATION, CHECKPOINT, BETWEEN_STEPS, COMPILE = range(2, 7)
 PART_OF_PHASE = {
     RankPhase.SAVE: CHECKPOINT,
     RankPhase.RESTORE: CHECKPOINT,
@@ -36,24 +38,29 @@ class StepStopwatch:
 
     def reset(self, earlier: StepTimes | None = None) -> None:
         """Start from zero, or from the times of an earlier process of the rank."""
+        # The fields of ``StepTimes`` in order. NaN marks a part that was never measured.
         self._totals = [
             math.nan if value is None else value
             for value in vars(earlier or StepTimes(0, 0.0)).values()
         ]
-        self._spent: dict[int, float] = {}  # in the current step
-        self._part: int | None = None  # running since ``_since``
-        self._since = self._step_ended = 0.0
-        self._thread: int | None = None  # the one that trains; None before the first step
+        self._step_seconds_by_part: dict[int, float] = {}
+        self._current_part: int | None = None
+        self._part_started_at = 0.0
+        self._last_step_ended_at = 0.0
+        self._training_thread: int | None = None  # None before the first step
 
-    def _switch(self, part: int | None) -> None:
+    def _switch_part(self, part: int | None) -> None:
+        """Book the time of the current part, and begin to measure ``part``."""
         now = self._clock()
-        if self._part is not None:
-            self._spent[self._part] = self._spent.get(self._part, 0.0) + now - self._since
-        self._part = part
-        self._since = now
+        if self._current_part is not None:
+            earlier_s = self._step_seconds_by_part.get(self._current_part, 0.0)
+            self._step_seconds_by_part[self._current_part] = earlier_s + now - self._part_started_at
+        self._current_part = part
+        self._part_started_at = now
 
     def phase(self, phase: RankPhase) -> None:
-        self._switch(PART_OF_PHASE.get(phase))
+        """Count the time from now on toward the part that belongs to ``phase``, if it has one."""
+        self._switch_part(PART_OF_PHASE.get(phase))
 
     def timed(self, part: int, function: Callable[..., T]) -> Callable[..., T]:
         """Wrap ``function`` so that its time counts as ``part``.
@@ -65,47 +72,61 @@ class StepStopwatch:
         def call(*args: Any, **options: Any) -> T:
             if part == DATA_WAIT:
                 PROGRESS.batch_wanted()
-            if self._part is not None or get_ident() != self._thread:
+            if self._current_part is not None or get_ident() != self._training_thread:
                 return function(*args, **options)
-            self._part, self._since = part, self._clock()
+            self._current_part = part
+            self._part_started_at = self._clock()
             try:
                 return function(*args, **options)
             finally:
-                self._switch(None)
+                self._switch_part(None)
 
         return call
 
     def add(self, part: int, seconds: float) -> None:
         """Count time that was measured elsewhere, such as on a GPU."""
-        if self._part is None:
-            self._spent[part] = self._spent.get(part, 0.0) + seconds
+        if self._current_part is None:
+            self._step_seconds_by_part[part] = self._step_seconds_by_part.get(part, 0.0) + seconds
 
     def add_share(self, part: int, share: float) -> None:
-        """Count a share of the current step's time so far, without snapshots and phases."""
-        others = sum(seconds for other, seconds in self._spent.items() if other >= CHECKPOINT)
-        self.add(part, share * max(0.0, self._clock() - self._step_ended - others))
+        """Count a share (0 to 1) of the current step's time so far as ``part``.
+
+        The time of snapshots and phases, which are the parts from CHECKPOINT on, is left out first.
+        """
+        snapshots_and_phases_s = sum(
+            seconds for other, seconds in self._step_seconds_by_part.items() if other >= CHECKPOINT
+        )
+        self.add(
+            part,
+            share * max(0.0, self._clock() - self._last_step_ended_at - snapshots_and_phases_s),
+        )
 
     def leave_out_step(self) -> None:
         """Treat the current step like the first one: its time does not count."""
-        self._thread = None
+        self._training_thread = None
 
     def finish_step(self) -> list[float]:
-        """Return the fields of ``StepTimes``, with NaN for a part that was never measured."""
+        """Add the step that has just ended to the totals, and return them.
+
+        They are the fields of ``StepTimes``, with NaN for a part that was never measured.
+        """
         now = self._clock()
         totals = self._totals
-        spent = self._spent
-        self._spent = {}
-        left = 0.0
-        if self._thread is not None:
-            left = now - self._step_ended
-            totals[0] += 1
-            totals[1] += left
-        while spent:
-            part, seconds = spent.popitem()
-            seconds = min(seconds, left)  # a GPU's waits may overlap those of its host
-            left -= seconds
+        seconds_by_part = self._step_seconds_by_part
+        self._step_seconds_by_part = {}
+        unassigned_s = 0.0
+        if self._training_thread is not None:  # the first step does not count
+            unassigned_s = now - self._last_step_ended_at
+            totals[_STEP_COUNT] += 1
+            totals[_TOTAL_SECONDS] += unassigned_s
+        while seconds_by_part:
+            part, seconds = seconds_by_part.popitem()
+            seconds = min(seconds, unassigned_s)  # a GPU's waits may overlap those of its host
+            unassigned_s -= seconds
+            # The comparison is false for NaN, so the first measurement replaces it.
             totals[part] = totals[part] + seconds if totals[part] > 0 else seconds
-        self._step_ended, self._thread = now, get_ident()
+        self._last_step_ended_at = now
+        self._training_thread = get_ident()
         return totals
 
 

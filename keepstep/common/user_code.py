@@ -12,18 +12,21 @@ from pathlib import Path
 from types import CodeType, FrameType, FunctionType
 from typing import Any, NamedTuple
 
-_OUR_FOLDER = f"{Path(__file__).parents[1]}/"
-_INSTALLED = (
+_KEEPSTEP_FOLDER = f"{Path(__file__).parents[1]}/"
+_INSTALLED_PATH_MARKS = (
     "site-packages",
     "dist-packages",
-    _OUR_FOLDER,
+    _KEEPSTEP_FOLDER,
     f"{Path(os.__file__).parent}/",
     "<frozen ",
 )
-# Not unpacked, copied or only read.
+# Matches a call of locals() or vars() whose dict the script may keep, because it does not just
+# unpack, copy or read it.
 _KEPT_LOCALS = re.compile(r"(?<!\*\*)(?<!% )(?<! in )(?<!dict\()\b(locals|vars)\(\)(?![.\[])")
-_user_packages: set[str] = set()  # installed folders and single modules
-_trainer_caller: list[str] = []  # the same for the package that has started the newest trainer
+# The paths of installed packages and single modules that count as the user's code.
+_user_packages: set[str] = set()
+# The path of the installed package that has started the newest trainer, if one has.
+_trainer_caller: list[str] = []
 
 
 class UserFrame(NamedTuple):
@@ -43,36 +46,45 @@ class UserFrame(NamedTuple):
 
 
 def adopt_calling_package() -> None:
-    """Treat the package that has called this function's caller as the user's code, even if it is
-    installed.
+    """Treat the package that has called into KeepStep as the user's code, even if it is installed.
+
+    Call it directly from the function that the package has called.
     """
     frame = sys._getframe(1).f_back
     if frame is None:
         return
     file = frame.f_code.co_filename
-    if is_user_file(file) or file.startswith(_OUR_FOLDER):
+    if is_user_file(file) or file.startswith(_KEEPSTEP_FOLDER):
         return
-    _user_packages.add(_find_package(frame))
+    _user_packages.add(_package_path(frame))
     _class_files.cache_clear()
 
 
 def note_trainer_caller(library: str) -> None:
-    """Let the package that has called a trainer of the module ``library`` tell stages apart.
+    """Remember which installed package has started a trainer of the module ``library``.
 
-    It may be a library in all other respects.
+    ``find_calls`` can then include that package's frames, so that its trainings count as different
+    stages. In all other respects, the package still counts as a library.
     """
     frame = sys._getframe(1)
-    while frame.f_back and frame.f_code.co_filename.startswith(_OUR_FOLDER):
+    while frame.f_back and frame.f_code.co_filename.startswith(_KEEPSTEP_FOLDER):
         frame = frame.f_back
     package = str(frame.f_globals.get("__name__")).partition(".")[0]
-    is_unrelated = package == library.partition(".")[0] or package in sys.stdlib_module_names
-    _trainer_caller[:] = [] if is_unrelated or user_files(frame) else [_find_package(frame)]
+    is_trainer_library = package == library.partition(".")[0]
+    if is_trainer_library or package in sys.stdlib_module_names or user_files(frame):
+        _trainer_caller.clear()
+    else:
+        _trainer_caller[:] = [_package_path(frame)]
 
 
-def _find_package(frame: FrameType) -> str:
+def _package_path(frame: FrameType) -> str:
+    """Return the folder of the frame's top-level package, or its file if it is a single module."""
     file = frame.f_code.co_filename
     package = frame.f_globals.get("__package__")
-    return file.rsplit("/", package.count(".") + 1)[0] + "/" if package else file
+    if not package:
+        return file
+    levels_below_top = package.count(".") + 1
+    return file.rsplit("/", levels_below_top)[0] + "/"
 
 
 def is_user_file(file: str) -> bool:
@@ -81,8 +93,10 @@ def is_user_file(file: str) -> bool:
 
 @lru_cache(maxsize=4096)
 def is_installed(file: str) -> bool:
-    if any(part in file for part in _INSTALLED):
+    """Return whether a source file belongs to an installed package, to Python or to KeepStep."""
+    if any(part in file for part in _INSTALLED_PATH_MARKS):
         return True
+    # The first entry of the path is the script's own folder.
     return any(
         file.startswith(f"{folder}/") and _has_packages(folder) for folder in sys.path[1:] if folder
     )
@@ -106,8 +120,8 @@ def user_files(code: type | FunctionType | FrameType) -> tuple[str, ...]:
 
 
 @lru_cache(maxsize=4096)
-def _class_files(kind: type) -> tuple[str, ...]:
-    files = (getattr(sys.modules.get(base.__module__), "__file__", None) for base in kind.__mro__)
+def _class_files(cls: type) -> tuple[str, ...]:
+    files = (getattr(sys.modules.get(base.__module__), "__file__", None) for base in cls.__mro__)
     return tuple(
         dict.fromkeys(
             file for file in files if file and file.endswith(".py") and is_user_file(file)
@@ -116,9 +130,9 @@ def _class_files(kind: type) -> tuple[str, ...]:
 
 
 def _user_frames(packages: tuple[str, ...]) -> list[FrameType]:
-    """Return the frames of the user's code in this thread, innermost first.
+    """Return the frames of the user's code, and of ``packages``, in this thread, innermost first.
 
-    The last is the script: those of the launcher are left out.
+    The last is the script's top level. The launcher's frames below it are left out.
     """
     frames = []
     frame = sys._getframe(1).f_back
@@ -150,26 +164,31 @@ def find_calls(*, with_trainer_caller: bool = False) -> list[UserFrame]:
 
 
 def _copy_locals(frame: FrameType) -> dict[str, Any] | None:
-    """Before Python 3.13, ``f_locals`` writes a function's variables into the dict that
-    ``locals()`` returns, and leaves them there.
+    """Return a copy of a frame's local variables, or None if reading them could change the script.
+
+    Before Python 3.13, ``f_locals`` writes a function's variables into the dict that ``locals()``
+    returns, and leaves them there.
     """
     code = frame.f_code
-    if sys.version_info >= (3, 13) or not code.co_flags & inspect.CO_OPTIMIZED:
+    is_function = code.co_flags & inspect.CO_OPTIMIZED  # not the body of a module or class
+    if sys.version_info >= (3, 13) or not is_function:
         return dict(frame.f_locals)
     if _may_keep_locals(code):
         return None
-    written = frame.f_locals
-    variables = dict(written)
-    # The frame has the other reference.
-    is_only_ours = sys.getrefcount(written) == sys.getrefcount(variables) + 1
-    if is_only_ours and frame.f_trace is None:
+    frame_dict = frame.f_locals
+    variables = dict(frame_dict)
+    # Compared with our fresh copy, it has one more reference if only the frame holds it too.
+    is_unused_by_script = sys.getrefcount(frame_dict) == sys.getrefcount(variables) + 1
+    if is_unused_by_script and frame.f_trace is None:
         for name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):
-            written.pop(name, None)  # or it keeps tensors alive that the script drops
+            frame_dict.pop(name, None)  # or it keeps tensors alive that the script drops
     return variables
 
 
 def _may_keep_locals(code: CodeType) -> bool:
+    """Return whether a function may hold on to the dict that ``locals()`` or ``vars()`` returns."""
     if "locals" not in code.co_names and "vars" not in code.co_names:
         return False
     lines = [linecache.getline(code.co_filename, line) for _, _, line in code.co_lines() if line]
-    return not all(lines) or any(map(_KEPT_LOCALS.search, lines))
+    is_source_missing = not all(lines)
+    return is_source_missing or any(map(_KEPT_LOCALS.search, lines))

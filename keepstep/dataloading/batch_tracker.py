@@ -17,25 +17,25 @@ from keepstep.dataloading import thread_handover
 from keepstep.dataloading.prefetch_depth import COMPARED_STEPS, PrefetchDepth
 from keepstep.dataloading.random_draws import AHEAD, global_generator_states, has_drawn
 
-REMEMBERED_AFTER = 16  # batches that training has used
-WRONG = "so a restart may skip or repeat samples"
-UNKNOWN = (
-    f"KeepStep cannot tell which batch of {{name}} training has reached, {WRONG}. "
+REMEMBERED_USED_BATCHES = 16  # we keep the positions of this many batches behind training
+_CONSEQUENCE = "so a restart may skip or repeat samples"
+UNKNOWN_BATCH_WARNING = (
+    f"KeepStep cannot tell which batch of {{name}} training has reached, {_CONSEQUENCE}. "
     "Iterate over {name} in the training loop, or in one thread that hands each batch over "
     "through a queue.Queue"
 )
-UNKNOWN_DEPTH = (
+UNKNOWN_DEPTH_WARNING = (
     "The steps fetch different numbers of batches from {name}. "
-    f"KeepStep cannot tell how many wait in a prefetcher, {WRONG}. "
+    f"KeepStep cannot tell how many wait in a prefetcher, {_CONSEQUENCE}. "
     "State that number before run.restore with keepstep.data.set_prefetch_depth({name}, N). "
     "Without a prefetcher, it is 0"
 )
 EARLY = (
-    f"The script began to read {{name}} before run.restore, {WRONG}. "
+    f"The script began to read {{name}} before run.restore, {_CONSEQUENCE}. "
     "Create iterators, prefetchers and threads after run.restore"
 )
-FORKED = (
-    f"Another process reads {{name}}, where KeepStep cannot follow it, {WRONG}. "
+OTHER_PROCESS_WARNING = (
+    f"Another process reads {{name}}, where KeepStep cannot follow it, {_CONSEQUENCE}. "
     "Read it in a thread, or use a loader's num_workers"
 )
 
@@ -51,26 +51,35 @@ class BatchTracker:
     def __init__(self, warn: Callable[[str], None]) -> None:
         self.warn = warn
         self.order_warning: str | None = None  # see ``check_order``
-        self.handed_out = 0
-        self.threaded = False
-        self._process = os.getpid()
-        self._trainer = get_ident()
-        self._received: dict[int, int] = {}  # thread -> the newest batch that has reached it
-        self._at_step = 0  # that of the training thread, at the last step
-        self._ends: set[int] = set()
-        self._fetches_itself = False  # the training thread
-        self.depth = PrefetchDepth()
+        self.handed_out = 0  # how many batches the source has produced
         self.trained = 0  # the last batch that training has used
-        self._doubts = 0  # steps in a row with a guessed position
-        self._was_at_end = False  # at the last step, the source had nothing left for a prefetcher
-        self._begins_late = False  # the first step has fetched nothing
-        self._ended_at = 0  # the batch after which an iteration ended last
-        self.only_whole_passes = True  # between all steps so far, as with validation data
-        self.began_at_end = False  # the first iteration had no batch left
-        # Before the first batch, until training gets that.
-        self._generators: dict[str, Any] | None = None
-        # For the first batch: in the source; up to the second batch or the handover.
-        self._drew_inside = self._drew_between = False
+        self.depth = PrefetchDepth()
+
+        self.threaded = False  # a thread other than the training thread has fetched
+        self._training_thread_fetches = False
+        self._pid = os.getpid()
+        self._training_thread = get_ident()
+        self._newest_batch_by_thread: dict[int, int] = {}
+        # The newest batch that had reached the training thread when the last step finished.
+        self._received_at_last_step = 0
+        self._guessed_steps = 0  # steps in a row with a guessed position
+        self._first_step_fetched_nothing = False
+
+        # A pass is one iteration over the source. These are the last batches of recent passes.
+        self._pass_end_batches: set[int] = set()
+        self._last_pass_end_batch = 0
+        # At the last step, the source had nothing left for a prefetcher.
+        self._source_was_exhausted = False
+        # No step has finished in the middle of a pass so far, as with validation data.
+        self.only_whole_passes = True
+        self.began_at_end = False  # the first pass had no batch left
+
+        # The global random state before the first batch. None once we have stopped comparing.
+        self._initial_rng_states: dict[str, Any] | None = None
+        # Random numbers were drawn while the source prepared the first batch.
+        self._drew_for_first_batch = False
+        # Random numbers were drawn up to the second batch, or up to the handover of the first.
+        self._drew_before_second_batch = False
 
     @property
     def may_lag(self) -> bool:
@@ -82,13 +91,13 @@ class BatchTracker:
 
     @property
     def is_guessed(self) -> bool:
-        return self._doubts > 0
+        return self._guessed_steps > 0
 
     @property
     def may_clear_up(self) -> bool:
         """Whether the position is a guess that the next steps may settle."""
-        is_running_empty = self._was_at_end and self.trained < self._at_step
-        return is_running_empty or 0 < self._doubts <= COMPARED_STEPS
+        is_running_empty = self._source_was_exhausted and self.trained < self._received_at_last_step
+        return is_running_empty or 0 < self._guessed_steps <= COMPARED_STEPS
 
     @property
     def oldest_needed(self) -> int:
@@ -96,13 +105,14 @@ class BatchTracker:
 
         While the depth is unknown, ``trained`` may go back.
         """
-        return self.trained - REMEMBERED_AFTER - max(self.depth.counts, default=0)
+        return self.trained - REMEMBERED_USED_BATCHES - max(self.depth.counts, default=0)
 
     def needs_history(self) -> bool:
-        """Whether a snapshot may need the position before a later batch than the one that this
-        thread fetches now.
+        """Return whether the caller must remember the source's position after each batch.
+
+        That is so if a snapshot may later ask for a position that the source has already passed.
         """
-        return self.may_lag or get_ident() != self._trainer
+        return self.may_lag or get_ident() != self._training_thread
 
     def begin_fetch(self) -> None:
         """Record the global random state before the first batch.
@@ -110,58 +120,78 @@ class BatchTracker:
         Call it before the source prepares a batch, at least the first one.
         """
         if not self.handed_out:
-            self._generators = global_generator_states()
+            self._initial_rng_states = global_generator_states()
 
     def hand_out(self) -> None:
         """Count a batch. Call it in the thread that fetches."""
-        self.handed_out = number = self.handed_out + 1
-        if os.getpid() != self._process:
-            self.warn(FORKED)
-        if get_ident() == self._trainer:
-            self._fetches_itself = True
+        number = self.handed_out + 1
+        self.handed_out = number
+        if os.getpid() != self._pid:
+            self.warn(OTHER_PROCESS_WARNING)
+        if get_ident() == self._training_thread:
+            self._training_thread_fetches = True
             self._note_draws(number)
         else:
             self.threaded = True
             thread_handover.note_arrival(self._receive, number)
-        self._receive(number, False)
+        self._receive(number, in_order=False)
 
-    def _note_draws(self, number: int) -> None:
-        if self._generators is None:
+    def _note_draws(self, batch_number: int) -> None:
+        """Note whether random numbers were drawn since ``begin_fetch`` of the first batch."""
+        if self._initial_rng_states is None:
             return
-        now = global_generator_states()
-        if has_drawn(self._generators, now):  # another thread may have reached ``end`` meanwhile
-            self._drew_inside |= number == 1
-            self._drew_between = True
-        if number > 1 or self.threaded:
-            self._generators = None
+        rng_states = global_generator_states()
+        # Another thread may have cleared the initial states in ``end`` meanwhile.
+        if has_drawn(self._initial_rng_states, rng_states):
+            if batch_number == 1:
+                self._drew_for_first_batch = True
+            self._drew_before_second_batch = True
+        if batch_number > 1 or self.threaded:
+            self._initial_rng_states = None
 
     def end(self) -> None:
-        """Note that an iteration over the source has ended."""
-        # The next iteration draws its seed.
-        self._ended_at = self.handed_out
-        self._generators = None
-        self.began_at_end |= not self.handed_out
+        """Note that a pass over the source has ended."""
+        self._last_pass_end_batch = self.handed_out
+        # Stop comparing the random state, because the next pass draws its seed.
+        self._initial_rng_states = None
+        if not self.handed_out:
+            self.began_at_end = True
         if self.may_lag:
-            self._ends.add(self.handed_out)
+            self._pass_end_batches.add(self.handed_out)
 
     def _receive(self, number: int, in_order: bool) -> None:
+        """Note that batch ``number`` has reached the calling thread.
+
+        ``in_order``: it came through a queue, so it should be the newest batch so far.
+        """
         thread = get_ident()
-        newest = self._received.get(thread, 0)
-        if number < newest and in_order and thread == self._trainer and not self._fetches_itself:
-            self.warn(UNKNOWN)  # several threads overtake each other
+        is_training_thread = thread == self._training_thread
+        newest = self._newest_batch_by_thread.get(thread, 0)
+        was_overtaken = number < newest and in_order
+        if was_overtaken and is_training_thread and not self._training_thread_fetches:
+            self.warn(UNKNOWN_BATCH_WARNING)  # several threads overtake each other
         if number > newest:
-            self._received[thread] = number
-            if thread == self._trainer and self.threaded and self._generators is not None:
-                self._note_draws(1)
+            self._newest_batch_by_thread[thread] = number
+            # Another thread has handed the first batch over to training.
+            if is_training_thread and self.threaded and self._initial_rng_states is not None:
+                self._note_draws(batch_number=1)
 
     def used(self) -> int:
-        """Return the last batch that the calling thread is done with: as of the last step, unless
-        it has fetched more since.
+        """Return the number of the last batch that the calling thread is done with.
+
+        That is the position at the last step, unless the training thread has fetched more since.
         """
-        if not self.may_lag or (get_ident() != self._trainer and get_ident() in self._received):
+        if not self.may_lag:
+            return self.handed_out
+        thread = get_ident()
+        is_prefetch_thread = (
+            thread != self._training_thread and thread in self._newest_batch_by_thread
+        )
+        if is_prefetch_thread:
             return self.handed_out
         if self.changed_since_step():
-            return max(self.trained, self._received[self._trainer] - (self.depth.value or 0))
+            received = self._newest_batch_by_thread[self._training_thread]
+            return max(self.trained, received - (self.depth.value or 0))
         return self.trained
 
     def passed(self) -> int:
@@ -169,91 +199,122 @@ class BatchTracker:
 
         The loop may skip that batch.
         """
-        received = self._received.get(get_ident(), 0)
-        return received if received in self._ends else self.used()
+        received = self._newest_batch_by_thread.get(get_ident(), 0)
+        return received if received in self._pass_end_batches else self.used()
 
     def changed_since_step(self) -> bool:
-        return self._received.get(self._trainer, 0) != self._at_step
-
-    def is_inside_step(self) -> bool:
-        """Like ``changed_since_step``, but whole passes since the last step do not count: they are
-        a validation.
-        """
-        return self.changed_since_step() and not (
-            self.only_whole_passes and self._received[self._trainer] == self._ended_at
+        """Return whether a batch has reached the training thread since the last step."""
+        return (
+            self._newest_batch_by_thread.get(self._training_thread, 0)
+            != self._received_at_last_step
         )
 
+    def is_inside_step(self) -> bool:
+        """Return whether training has taken a batch for a step that has not finished yet.
+
+        Whole passes since the last step do not count, because they are a validation.
+        """
+        if not self.changed_since_step():
+            return False
+        received = self._newest_batch_by_thread[self._training_thread]
+        is_validation = self.only_whole_passes and received == self._last_pass_end_batch
+        return not is_validation
+
     def step_finished(self, is_idle: bool) -> None:
-        """Update the count of used batches after a step.
+        """Work out which batch training has reached after a step, and warn if we cannot tell.
 
         ``is_idle``: the step has taken its batches from other sources.
         """
-        self._trainer = get_ident()
-        received = self._received.get(self._trainer, 0)
-        self._generators = None if received else self._generators
-        self.only_whole_passes &= received == self._ended_at
+        self._training_thread = get_ident()
+        received = self._newest_batch_by_thread.get(self._training_thread, 0)
+        if received:
+            self._initial_rng_states = None
+        if received != self._last_pass_end_batch:
+            self.only_whole_passes = False
+
         if not self.may_lag:
             self.trained = received
-            self._doubts += self.is_guessed
-        elif self.threaded and not received:  # the batches come another way than through a queue
+            if self.is_guessed:
+                self._guessed_steps += 1
+        elif self.threaded and not received:
+            # The batches come another way than through a queue. Guess one batch per step.
             self.trained = min(self.trained + 1, self.handed_out)
-            self._doubts += 1
+            self._guessed_steps += 1
         elif received:
-            self._count(received, is_idle)
-            self._doubts = 0 if self._advance(received) else self._doubts + 1
+            self._measure_prefetch_depth(received, is_idle)
+            is_certain = self._advance_trained_batch(received)
+            self._guessed_steps = 0 if is_certain else self._guessed_steps + 1
             self._warn_about_draws()
         else:
-            self._begins_late = True
-        self._at_step = received
-        if self._doubts > COMPARED_STEPS or self.depth.is_contradicted:
-            self.warn(UNKNOWN_DEPTH if received else UNKNOWN)
+            self._first_step_fetched_nothing = True
+        self._received_at_last_step = received
 
-    def _count(self, received: int, is_idle: bool) -> None:
+        if self._guessed_steps > COMPARED_STEPS or self.depth.is_contradicted:
+            self.warn(UNKNOWN_DEPTH_WARNING if received else UNKNOWN_BATCH_WARNING)
+
+    def _measure_prefetch_depth(self, received: int, is_idle: bool) -> None:
+        """Tell ``depth`` how many batches this step has fetched, if the step is a typical one.
+
+        ``received`` is the newest batch that has reached the training thread. Steps in which a
+        prefetcher runs empty or fills up again are not typical.
+        """
         depth = self.depth
-        count = received - self._at_step
-        is_at_end = received in self._ends
-        rests = not count and (is_idle or self._begins_late)
-        repeats_pass = count > 0 and self._was_at_end and self.only_whole_passes
-        if (rests or repeats_pass) and not depth.value:  # such as validation data
+        fetched = received - self._received_at_last_step
+        is_exhausted = received in self._pass_end_batches
+        was_left_unused = not fetched and (is_idle or self._first_step_fetched_nothing)
+        repeats_whole_pass = fetched > 0 and self._source_was_exhausted and self.only_whole_passes
+        is_first_count = not depth.counts
+        if (was_left_unused or repeats_whole_pass) and not depth.value:
+            # It is something like validation data, for which no prefetcher holds batches.
             depth.counted = 0
             depth.is_counting = False
-        elif not depth.counts and is_at_end:  # a prefetcher could not fill up
-            depth.is_counting &= depth.value is None
-        elif not depth.counts:
-            depth.add_step(count)
-        elif not self._was_at_end:
-            if self._at_step in self._ends:
+        elif is_first_count and is_exhausted:  # a prefetcher could not fill up
+            if depth.value is not None:
+                depth.is_counting = False
+        elif is_first_count:
+            depth.add_step(fetched)
+        elif not self._source_was_exhausted:
+            last_step_ended_pass = self._received_at_last_step in self._pass_end_batches
+            if last_step_ended_pass:
                 depth.drop_short_step()
-            if not is_at_end and not is_idle:
-                depth.add_step(count)
-        self._was_at_end = is_at_end
-        self._ends.difference_update([number for number in list(self._ends) if number < received])
+            if not is_exhausted and not is_idle:
+                depth.add_step(fetched)
+        self._source_was_exhausted = is_exhausted
+        # Iterate over a copy, because a fetching thread may add to the set.
+        old_ends = [number for number in list(self._pass_end_batches) if number < received]
+        self._pass_end_batches.difference_update(old_ends)
 
-    def _advance(self, received: int) -> bool:
-        """Move ``trained``, and return whether it is certain."""
+    def _advance_trained_batch(self, received: int) -> bool:
+        """Set ``trained`` after a step. Return whether it is certain rather than a guess.
+
+        ``received`` is the newest batch that has reached the training thread.
+        """
         depth = self.depth.value
-        sizes = self.depth.sizes
+        step_sizes = self.depth.sizes
         if depth is None:
             self.trained = received
-            return self.only_whole_passes and received > self._at_step and not self.is_guessed
-        if not self._was_at_end:
+            # After whole passes, no batch can wait in a prefetcher.
+            has_fetched = received > self._received_at_last_step
+            return self.only_whole_passes and has_fetched and not self.is_guessed
+        if not self._source_was_exhausted:
             self.trained = max(0, received - depth)
             return True
         # The prefetcher runs empty, so steps use batches without fetching any.
-        self.trained = min(
-            received, max(received - depth, self.trained + min(sizes - {0}, default=1))
-        )
-        return self.trained == received or len(sizes) == 1
+        smallest_step_size = min(step_sizes - {0}, default=1)
+        estimate = max(received - depth, self.trained + smallest_step_size)
+        self.trained = min(received, estimate)
+        return self.trained == received or len(step_sizes) == 1
 
     def _warn_about_draws(self) -> None:
-        """Warn if a prefetcher draws.
-
-        With a depth of 1, it may be the loop that drew before the second batch, for dropout.
-        """
+        """Warn once if a prefetcher draws random numbers ahead of training."""
         depth = self.depth.value or 0
-        drew = (
-            self._drew_between if self.threaded or depth > 1 else self._drew_inside and depth == 1
-        )
-        if drew and not self.is_guessed and not self.only_whole_passes:
-            self._drew_inside = self._drew_between = False
+        if self.threaded or depth > 1:
+            prefetcher_drew = self._drew_before_second_batch
+        else:
+            # With a depth of 1, the loop itself may draw before the second batch, as for dropout.
+            prefetcher_drew = self._drew_for_first_batch and depth == 1
+        is_training_data = not self.only_whole_passes
+        if prefetcher_drew and not self.is_guessed and is_training_data:
+            self._drew_for_first_batch = False
+            self._drew_before_second_batch = False
             self.warn(AHEAD)

@@ -28,14 +28,16 @@ def update_checksum(value: Any, checksum: int) -> int:
     if isinstance(value, Mapping):
         value = list(value.values())
     elif isinstance(value, torch.Tensor) and value.layout is torch.strided and not value.is_nested:
-        value = value.flatten()[:: value.numel() // 256 | 1].tolist()
+        stride = value.numel() // 256 | 1  # an odd stride that samples a few hundred elements
+        value = value.flatten()[::stride].tolist()
     elif hasattr(value, "tobytes"):
         with suppress(OSError):  # a damaged image, which the stream may filter out later
-            value = value.tolist() if getattr(value, "dtype", None) == "O" else value.tobytes()
+            holds_objects = getattr(value, "dtype", None) == "O"  # its bytes are only addresses
+            value = value.tolist() if holds_objects else value.tobytes()
     if isinstance(value, list | tuple) and not set(map(type, value)) <= {int, float, str}:
         for item in value:
             checksum = update_checksum(item, checksum)
         return checksum
     is_plain = type(value) in (list, tuple, int, float, str, bytes)
-    # Later formats depend on reference counts.
+    # Use version 2 of marshal's format, because later ones depend on reference counts.
     return zlib.crc32(marshal.dumps(value, 2), checksum) if is_plain else checksum

@@ -13,52 +13,56 @@ from typing import Any
 from keepstep.dataloading.base import LoaderPosition
 from keepstep.dataloading.sources import find_loader_position
 
-LONGEST_DELAY = 4  # steps in a row; with several tiny sources, each step may end an epoch
+MAX_DELAYED_STEPS = 4  # a limit, because each step may end an epoch of one of several tiny sources
 
 
 class EpochEndTracker:
-    """Notices when the data among the parts ends an epoch.
-
-    ``is_now``: the newest step has ended one.
-    """
+    """Notices when a step ends an epoch of a loader that was passed to ``run.restore``."""
 
     def __init__(self, parts: Mapping[str, Any], world_size: int) -> None:
         # This keeps a replaced loader alive, because its position may hold it only weakly.
         self._loaders = _index_by_position(parts)
         self._sources = [each for each in self._loaders if each.has_common_ends(world_size)]
-        self._was_between = self._read_between_epochs()
-        self._ends_in_a_row = 0
-        self._was_asked = False  # for ``should_stop``, since the newest step
-        self._asks_each_step = False
-        self.includes_endless = False  # ``Batches.forever``, whose loop does not end with an epoch
+        self._was_between_epochs = self._read_between_epochs()
+        self._epoch_ends_in_a_row = 0
+        self._should_stop_was_called = False  # since the newest step
+        self._script_asks_each_step = False
+        # Also count the epochs of ``Batches.forever``, whose loop does not end with an epoch.
+        self.includes_endless = False
 
     @property
     def is_now(self) -> bool:
-        return 0 < self._ends_in_a_row <= LONGEST_DELAY
+        """Whether the newest step has ended an epoch, so that its snapshot should be delayed."""
+        return 0 < self._epoch_ends_in_a_row <= MAX_DELAYED_STEPS
 
     def can_delay(self) -> bool:
         """Return whether the step that is finishing began or ends inside an epoch.
 
         Otherwise no step is safer than another.
         """
-        return not all(self._was_between) or not all(self._read_between_epochs())
+        return not all(self._was_between_epochs) or not all(self._read_between_epochs())
 
     def began_with_empty_pass(self) -> bool:
         return any(position.began_with_empty_pass() for position in self._loaders)
 
     def step_finished(self) -> None:
-        before = self._was_between
-        self._was_between = self._read_between_epochs()
-        # Validation data, and an epoch of one step, go from one end to the next.
-        ended = [
+        """Note whether this step has ended an epoch, and whether the script asked about a stop."""
+        before = self._was_between_epochs
+        self._was_between_epochs = self._read_between_epochs()
+        # A source that was already between epochs is validation data, or has epochs of one step.
+        ended_sources = [
             source
-            for source, old, now in zip(self._sources, before, self._was_between, strict=True)
-            if now and not old
+            for source, was_between, is_between in zip(
+                self._sources, before, self._was_between_epochs, strict=True
+            )
+            if is_between and not was_between
         ]
-        is_end = any(self.includes_endless or not source.is_endless() for source in ended)
-        self._ends_in_a_row = self._ends_in_a_row + 1 if is_end else 0
-        self._asks_each_step = self._was_asked
-        self._was_asked = False
+        has_ended_epoch = any(
+            self.includes_endless or not source.is_endless() for source in ended_sources
+        )
+        self._epoch_ends_in_a_row = self._epoch_ends_in_a_row + 1 if has_ended_epoch else 0
+        self._script_asks_each_step = self._should_stop_was_called
+        self._should_stop_was_called = False
 
     def delays_stop(self) -> bool:
         """Return whether a stop should wait for the next step. Call it whenever the script asks.
@@ -66,8 +70,8 @@ class EpochEndTracker:
         A script that asks only between epochs would never stop. It stops without a snapshot of this
         step.
         """
-        self._was_asked = True
-        return self.is_now and self._asks_each_step
+        self._should_stop_was_called = True
+        return self.is_now and self._script_asks_each_step
 
     def _read_between_epochs(self) -> list[bool]:
         return [source.is_between_epochs() for source in self._sources]

@@ -83,6 +83,8 @@ def digest_reachable_state(value: Any) -> tuple[int, int] | None:
 
 
 class _DigestSink:
+    """A file for pickle that only hashes. Raises OverflowError beyond ``MAX_BYTES``."""
+
     def __init__(self) -> None:
         self.hash = xxhash.xxh3_64()
         self.size = 0
@@ -95,17 +97,26 @@ class _DigestSink:
 
 
 class _ReachabilityPickler(pickle.Pickler):
+    """Also writes what pickle would only name or leave out. Its output is hashed, never loaded."""
+
     def reducer_override(self, value: Any) -> Any:
-        # Pickle may copy it first.
+        # Check the size now, because pickle may copy the array before it writes it.
         if isinstance_by_name(value, "numpy.ndarray") and value.nbytes > MAX_BYTES:
             raise OverflowError
-        held = None if value is tuple else _held_by(value)
-        # A state may contain cycles, unlike arguments.
-        return NotImplemented if held is None else (tuple, (), held)
+        if value is tuple:  # our own stand-in constructor, below
+            return NotImplemented
+        contents = _find_hidden_contents(value)
+        if contents is None:
+            return NotImplemented
+        # Pass the contents as the object's state: that may contain cycles, unlike arguments.
+        return tuple, (), contents
 
 
-def _held_by(value: Any) -> list[Any] | None:
-    """Return what the value holds; None if pickle finds all of it."""
+def _find_hidden_contents(value: Any) -> list[Any] | None:
+    """Return the objects to hash in place of ``value``, or None if pickle finds all of them.
+
+    An empty list means that the value is left out of the digest.
+    """
     if isinstance_by_name(value, *_IGNORED) or isinstance(
         value, logging.Logger | logging.LoggerAdapter | MemberDescriptorType
     ):
@@ -114,60 +125,85 @@ def _held_by(value: Any) -> list[Any] | None:
         used = (
             []
             if _is_library(value.__globals__.get("__name__"))
-            else _globals(value.__code__, value.__globals__)
+            else _list_used_globals(value.__code__, value.__globals__)
         )
         return [used, value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value)]
     if isinstance(value, ModuleType):
-        return [] if _is_library(value.__name__) else _members(value)
+        return [] if _is_library(value.__name__) else _list_members(value)
     if isinstance(value, type):
-        return [] if _is_library(value.__module__) else [value.__bases__, _members(value)]
+        return [] if _is_library(value.__module__) else [value.__bases__, _list_members(value)]
+    cached_function = type(_read_globals_and_imports)  # the type that ``functools.cache`` returns
     if isinstance(
         value,
-        (CellType, MethodType, MappingProxyType, property, staticmethod, classmethod, type(_names)),
+        (
+            CellType,
+            MethodType,
+            MappingProxyType,
+            property,
+            staticmethod,
+            classmethod,
+            cached_function,
+        ),
     ):
         return gc.get_referents(value)
     if isinstance(value, cached_property):
         return [value.func]
     if isinstance(value, torch.Tensor):
         return [value.detach().numpy()]
-    hides = isinstance(
-        getattr(type(value), "__getstate__", None), FunctionType
-    ) and not _is_library(type(value).__module__)
-    return [type(value), vars(value), value.__getstate__()] if hides else None
+    # A script's own ``__getstate__`` may hide fields from pickle.
+    has_own_getstate = isinstance(getattr(type(value), "__getstate__", None), FunctionType)
+    if has_own_getstate and not _is_library(type(value).__module__):
+        return [type(value), vars(value), value.__getstate__()]
+    return None
 
 
 def _is_library(module: Any) -> bool:
     return str(module).partition(".")[0] in _LIBRARIES
 
 
-def _members(owner: Any) -> list[Any]:
-    # Python 3.14 adds these functions.
-    members = (item for item in vars(owner).items() if not item[0].startswith("__annotate"))
-    return [
-        value
-        for name, value in members
-        if callable(value) or not (name.startswith("__") or name in vars(ABC))
+def _list_members(owner: type | ModuleType) -> list[Any]:
+    """Return the functions and variables of a class or module, without Python's bookkeeping."""
+    members = []
+    for name, value in vars(owner).items():
+        if name.startswith("__annotate"):  # Python 3.14 adds these functions
+            continue
+        is_bookkeeping = name.startswith("__") or name in vars(ABC)
+        if callable(value) or not is_bookkeeping:
+            members.append(value)
+    return members
+
+
+def _list_used_globals(code: CodeType, namespace: dict[str, Any]) -> list[Any]:
+    """Return the globals that the code and its inner functions read, and the modules they import.
+
+    Imported libraries are left out.
+    """
+    variables, imports = _read_globals_and_imports(code)
+    modules = [resolve_name(name, namespace.get("__package__")) for name in imports]
+    nested = [
+        _list_used_globals(each, namespace) for each in code.co_consts if isinstance(each, CodeType)
     ]
-
-
-def _globals(code: CodeType, space: dict[str, Any]) -> list[Any]:
-    variables, imports = _names(code)
-    modules = [resolve_name(name, space.get("__package__")) for name in imports]
-    nested = [_globals(each, space) for each in code.co_consts if isinstance(each, CodeType)]
     return [
-        *map(space.get, variables),
+        *map(namespace.get, variables),
         *(sys.modules.get(name) for name in modules if not _is_library(name)),
         *nested,
     ]
 
 
 @cache
-def _names(code: CodeType) -> tuple[list[str], list[str]]:
+def _read_globals_and_imports(code: CodeType) -> tuple[list[str], list[str]]:
     """Return the globals that the code reads, and the modules that it imports."""
-    steps = [step for step in dis.get_instructions(code) if step.opname != "EXTENDED_ARG"]
-    imports = [
-        "." * steps[i - 2].argval + step.argval
-        for i, step in enumerate(steps)
-        if step.opname == "IMPORT_NAME"
+    instructions = [
+        instruction
+        for instruction in dis.get_instructions(code)
+        if instruction.opname != "EXTENDED_ARG"
     ]
-    return [step.argval for step in steps if step.opname == "LOAD_GLOBAL"], imports
+    # The instruction two before an import loads its level: the number of leading dots.
+    imports = [
+        "." * instructions[i - 2].argval + instruction.argval
+        for i, instruction in enumerate(instructions)
+        if instruction.opname == "IMPORT_NAME"
+    ]
+    return [
+        instruction.argval for instruction in instructions if instruction.opname == "LOAD_GLOBAL"
+    ], imports

@@ -18,8 +18,10 @@ def count_depth(counts: Sequence[int]) -> int | None:
     Return None if these do not show it.
     """
     first, *later = counts
+    # The first step has fetched no more than it needs, so nothing was filled up.
     if first == 1 or (later and first <= min(later)):
         return 0
+    # The later steps all fetch the same number, so the first step's surplus is prefetched.
     if len(later) > 1 and min(later) == max(later) > 0:
         return first - later[0]
     return None
@@ -35,7 +37,7 @@ class PrefetchDepth:
         self.stated: int | None = None
         self.restored: int | None = None
         self.counted: int | None = None
-        self.counts: list[int] = []  # of the first steps
+        self.counts: list[int] = []  # how many batches each of the first steps has fetched
         self.sizes: set[int] = set()  # the numbers of batches that steps have used
         self.is_counting = True
 
@@ -48,19 +50,21 @@ class PrefetchDepth:
 
     @property
     def is_contradicted(self) -> bool:
-        """Whether the counts no longer fit it, as when the first step has only skipped a batch."""
+        """Whether the steps no longer fit the depth, as when the first one only skipped a batch."""
         if self.stated is not None:
             return False
-        if self.value and len(self.sizes) > 1:
+        has_uneven_steps = len(self.sizes) > 1
+        if self.value and has_uneven_steps:
             return True
+        # Counting has finished with another result than the restored one.
         return not self.is_counting and self.counted not in (None, self.value)
 
     def add_step(self, count: int) -> None:
-        """Take the batches that a step has fetched.
+        """Record how many batches a step has fetched, and update the counted depth.
 
         Leave out the steps in which a prefetcher runs empty or fills up again.
         """
-        if self.counts:
+        if self.counts:  # the first step also fills the prefetcher
             self.sizes.add(count)
         if not self.is_counting:
             return
@@ -69,6 +73,7 @@ class PrefetchDepth:
         if self.counted is None and len(self.counts) > 1 and count_depth(self.counts[:-1]) == 0:
             # Only the next step shows whether this one was the short end of an epoch.
             self.counted = 0
+        # If the first step fetched at most one batch, it cannot have filled a prefetcher.
         self.is_counting = self.counts[0] > 1 and len(self.counts) <= COMPARED_STEPS
 
     def drop_short_step(self) -> None:

@@ -16,20 +16,20 @@ from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.protocol.notes import leave_note
 from keepstep.reasons import EventReason
 
-DIFFERS = (
+_CONSEQUENCE = (
     "Each sample is still used once, but unless you seed each one, "
     "a restart augments it differently than an undisturbed run"
 )
 AHEAD = (
     "Batches of {name} are prepared with random numbers before training reaches them. "
-    f"{DIFFERS}. For an exact resume, augment in the training loop, "
+    f"{_CONSEQUENCE}. For an exact resume, augment in the training loop, "
     "or use Batches.loader with num_workers"
 )
 IN_WORKERS = (
-    f"The workers of {{name}} draw random numbers, which are not saved. {DIFFERS}. "
+    f"The workers of {{name}} draw random numbers, which are not saved. {_CONSEQUENCE}. "
     "For an exact resume, use Batches.loader"
 )
-BATCHES_CHECKED = 8  # in each worker
+CHECKED_BATCHES_PER_WORKER = 8
 
 
 def global_generator_states() -> dict[str, Any]:
@@ -39,26 +39,27 @@ def global_generator_states() -> dict[str, Any]:
     states: dict[str, Any] = {"python": random.getstate()}
     numpy = sys.modules.get("numpy.random")
     if numpy:
+        # The state mixes an array with plain values. Bytes and texts can be compared with ``!=``.
         states["numpy"] = [
             getattr(value, "tobytes", value.__repr__)() for value in numpy.get_state()
         ]
     torch = sys.modules.get("torch")
     if torch:
         states["torch"] = torch.get_rng_state().numpy().tobytes()
-    kind = accelerator_type()
-    if kind:
-        module = sys.modules["torch"].get_device_module(kind)
-        # All devices, because each thread has its own current one.
-        if getattr(module, "is_initialized", bool)():
-            states[kind] = [
-                module.get_rng_state(index).numpy().tobytes()
-                for index in range(module.device_count())
+    accelerator = accelerator_type()
+    if accelerator:
+        device_module = sys.modules["torch"].get_device_module(accelerator)
+        if hasattr(device_module, "is_initialized") and device_module.is_initialized():
+            # Read all devices, because each thread has its own current one.
+            states[accelerator] = [
+                device_module.get_rng_state(index).numpy().tobytes()
+                for index in range(device_module.device_count())
             ]
     return states
 
 
 def has_drawn(before: dict[str, Any] | None, now: dict[str, Any]) -> bool:
-    """Compare two results of ``global_generator_states``."""
+    """Return whether a generator has moved between two results of ``global_generator_states``."""
     return before is not None and any(state != now[name] for name, state in before.items())
 
 
@@ -70,17 +71,17 @@ class WatchedCollate:
     def __init__(self, collate: Callable[[Any], Any], warn: Callable[[], None]) -> None:
         self.collate = collate
         self._warn = warn
-        self._parent = os.getpid()
-        self._batches = 0
-        self._before: dict[str, Any] | None = None
+        self._parent_pid = os.getpid()
+        self._batch_count = 0
+        self._last_rng_states: dict[str, Any] | None = None
 
     def __call__(self, samples: Any) -> Any:
         batch = self.collate(samples)
-        self._batches += 1
-        if self._batches <= BATCHES_CHECKED and os.getpid() != self._parent:
-            before = self._before
-            self._before = global_generator_states()
-            if has_drawn(before, self._before):
+        self._batch_count += 1
+        if self._batch_count <= CHECKED_BATCHES_PER_WORKER and os.getpid() != self._parent_pid:
+            before = self._last_rng_states
+            self._last_rng_states = global_generator_states()
+            if has_drawn(before, self._last_rng_states):
                 self._warn()
         return batch
 

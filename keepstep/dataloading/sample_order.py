@@ -5,26 +5,31 @@ What we cannot restore, we do not trust.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.state.arrays import isinstance_by_name
+
+if TYPE_CHECKING:
+    from torch.utils.data import DataLoader
 
 REPEATABLE = "keepstep_repeatable"  # attribute; see ``keepstep.data.mark_repeatable``
 STREAM = "datasets.iterable_dataset.IterableDataset"
 LOADER = "torchdata.stateful_dataloader.stateful_dataloader.StatefulDataLoader"
-_LOST = "KeepStep cannot restore the order of {name}, so a restart may skip or repeat samples. "
+_ORDER_LOST = (
+    "KeepStep cannot restore the order of {name}, so a restart may skip or repeat samples. "
+)
 _OR_MARK = "If it gives the same order after a restart, pass it to keepstep.data.mark_repeatable"
-_DATASET = (
+_DATASET_ADVICE = (
     "Its dataset ({kind}) has no saved position. "
     "Use a dataset with indices, a stream of `datasets`, "
     f"or a dataset with state_dict and load_state_dict in a StatefulDataLoader. {_OR_MARK}"
 )
-_SAMPLER = (
+_SAMPLER_ADVICE = (
     "Its sampler ({kind}) has no saved state. "
     "Use shuffle=True, a DistributedSampler, or a sampler with state_dict and load_state_dict. "
     f"{_OR_MARK}"
 )
-_UNORDERED = "Its workers may overtake each other. Remove in_order=False"
+_UNORDERED_ADVICE = "Its workers may overtake each other. Remove in_order=False"
 _FIXED_ORDERS = (
     "torch.utils.data.SequentialSampler",
     "builtins.list",
@@ -34,31 +39,31 @@ _FIXED_ORDERS = (
 )
 
 
-def check_order(loader: Any, state: Any = None) -> str | None:
+def check_order(loader: DataLoader[Any], state: Any = None) -> str | None:
     """Return a warning with the placeholder {name}, or None if the order is safe.
 
     ``state`` is the ``state_dict`` with which the loader resumes. None: its sampler runs again,
     with the same random numbers.
     """
-    dataset = loader.dataset
+    dataset: Any = loader.dataset
     if loader.num_workers > 1 and not getattr(loader, "in_order", True):
-        return _LOST + _UNORDERED
+        return _ORDER_LOST + _UNORDERED_ADVICE
     if not isinstance_by_name(dataset, "torch.utils.data.IterableDataset"):
         if state is None or _restores_sampler(loader, state):
             return None
-        return _LOST + _SAMPLER.format(kind=type(sampler_of(loader)).__name__)
-    if (isinstance_by_name(loader, LOADER) and hasattr(dataset, "state_dict")) or _has_entry(
-        state, "dataset_iter_state"
-    ):
+        return _ORDER_LOST + _SAMPLER_ADVICE.format(kind=type(sampler_of(loader)).__name__)
+    # A StatefulDataLoader saves the state of an iterable dataset, or that of its iterator.
+    saves_dataset_state = isinstance_by_name(loader, LOADER) and hasattr(dataset, "state_dict")
+    if saves_dataset_state or _has_entry(state, "dataset_iter_state"):
         return None
     if isinstance_by_name(dataset, "accelerate.data_loader.IterableDatasetShard"):
         dataset = dataset.dataset
     if isinstance_by_name(dataset, STREAM) or hasattr(dataset, REPEATABLE):
         return None
-    return _LOST + _DATASET.format(kind=type(dataset).__name__)
+    return _ORDER_LOST + _DATASET_ADVICE.format(kind=type(dataset).__name__)
 
 
-def sampler_of(loader: Any) -> Any:
+def sampler_of(loader: DataLoader[Any]) -> Any:
     """Return the sampler that decides the order."""
     return (
         loader.sampler
@@ -67,13 +72,14 @@ def sampler_of(loader: Any) -> Any:
     )
 
 
-def _restores_sampler(loader: Any, state: Any) -> bool:
+def _restores_sampler(loader: DataLoader[Any], state: Any) -> bool:
+    """Return whether the loader's sampler repeats its order after ``state`` is loaded."""
     sampler = sampler_of(loader)
     if (
         isinstance_by_name(sampler, *_FIXED_ORDERS)
         or hasattr(sampler, REPEATABLE)
-        or hasattr(sampler, "set_epoch")
-    ):  # we restore that epoch
+        or hasattr(sampler, "set_epoch")  # we restore that epoch
+    ):
         return True
     if loader.batch_sampler is None:
         return hasattr(sampler, "state_dict") or isinstance_by_name(
@@ -87,6 +93,7 @@ def _restores_sampler(loader: Any, state: Any) -> bool:
 
 
 def _has_entry(state: Any, key: str) -> bool:
+    """Return whether ``key`` has a value other than None anywhere in the nested dicts."""
     return isinstance(state, dict) and (
         state.get(key) is not None or any(_has_entry(item, key) for item in state.values())
     )

@@ -26,7 +26,7 @@ from datasets.iterable_dataset import BufferShuffledExamplesIterable
 
 from keepstep.dataloading.checksums import SeekFailed, update_checksum
 
-_ROUND = "keepstep round"  # a column, only inside the buffer
+_ROUND_COLUMN = "keepstep round"  # a column, only inside the buffer
 _STAND_IN = -1  # in place of a round's number
 # The position is part of the state's ``type``, which the library never reads. It refuses a state
 # with keys that it does not know.
@@ -43,7 +43,7 @@ def make_shuffles_seekable(operation: Any) -> Any:
     if source is None:
         return operation
     operation = (
-        _SeekableShuffle.of(operation)
+        _SeekableShuffle.from_plain(operation)
         if type(operation) is BufferShuffledExamplesIterable
         else copy(operation)
     )
@@ -52,18 +52,23 @@ def make_shuffles_seekable(operation: Any) -> Any:
 
 
 class _SeekableShuffle(BufferShuffledExamplesIterable):  # type: ignore[misc]
+    """The library's buffer shuffle, with a state that includes the position in its buffer.
+
+    The methods that derive a new shuffle are overridden so that the result is seekable too.
+    """
+
     @classmethod
-    def of(cls, plain: Any) -> _SeekableShuffle:
+    def from_plain(cls, plain: BufferShuffledExamplesIterable) -> _SeekableShuffle:
         return cls(plain.ex_iterable, plain.buffer_size, plain.generator)
 
     def shift_rngs(self, *args: Any, **options: Any) -> _SeekableShuffle:
-        return self.of(super().shift_rngs(*args, **options))
+        return self.from_plain(super().shift_rngs(*args, **options))
 
     def shuffle_data_sources(self, *args: Any, **options: Any) -> _SeekableShuffle:
-        return self.of(super().shuffle_data_sources(*args, **options))
+        return self.from_plain(super().shuffle_data_sources(*args, **options))
 
     def shard_data_sources(self, *args: Any, **options: Any) -> _SeekableShuffle:
-        return self.of(super().shard_data_sources(*args, **options))
+        return self.from_plain(super().shard_data_sources(*args, **options))
 
     def _init_state_dict(self) -> dict[str, Any]:
         self._state_dict: dict[str, Any] = deepcopy(self.ex_iterable._init_state_dict())
@@ -85,9 +90,11 @@ class _SeekableShuffle(BufferShuffledExamplesIterable):  # type: ignore[misc]
 
 
 class _ShufflePosition(NamedTuple):
+    """Where a shuffle stands. It is saved as text, appended to the ``type`` of the state."""
+
     seed: int  # checksum of the generator at the start of the pass
     # Checksum of the state's other keys. If they have moved, the library has read on without us.
-    beside: int
+    other_keys_checksum: int
     handed_out: int  # rows since ``start``
     checksum: int  # of all rows that the source has given
     start: str  # of the oldest round that still has a row in the buffer
@@ -97,16 +104,15 @@ class _ShufflePosition(NamedTuple):
 
     @classmethod
     def in_state(cls, state: dict[str, Any]) -> _ShufflePosition | None:
+        """Return the position that a shuffle's state holds. None if it has none, or a stale one."""
         if _SEPARATOR not in state["type"]:
             return None
-        _, seed, beside, handed_out, checksum, start = state["type"].split(
+        _, seed, other_keys_checksum, handed_out, checksum, start = state["type"].split(
             _SEPARATOR, len(cls._fields)
         )
-        return (
-            cls(int(seed), int(beside), int(handed_out), int(checksum), start)
-            if int(beside) == _checksum_beside(state)
-            else None
-        )
+        if int(other_keys_checksum) != _checksum_other_keys(state):
+            return None
+        return cls(int(seed), int(other_keys_checksum), int(handed_out), int(checksum), start)
 
 
 @dataclass
@@ -122,7 +128,7 @@ class _ShuffleRound:
 class _UncopiedGenerator:
     """The shuffle draws from a copy of its generator, but we must see its draws."""
 
-    generator: Any
+    generator: np.random.Generator
 
     def __deepcopy__(self, _: Any) -> Any:
         return self.generator
@@ -139,107 +145,119 @@ class _ShufflePass:
         self._source = shuffle.ex_iterable
         self._state = shuffle._state_dict
         generator = deepcopy(shuffle.generator)
-        self._bits, self._kind = (
-            generator.bit_generator,
-            self._state["type"].partition(_SEPARATOR)[0],
-        )
-        self._seed = update_checksum(_json(self._bits.state), 0)
-        self._goal = _ShufflePosition.in_state(self._state)  # None once we have reached it
-        if not self._goal and _checksum_beside(self._state) != _checksum_beside(
-            self._source._init_state_dict()
-        ):
-            print(_BUFFER_LOST, flush=True)
-        fresh: Any = self._state | {"type": self._kind}, self._bits.state, 0, 0
-        source, self._bits.state, self._stand_ins, self._checksum = (
-            json.loads(self._goal.start) if self._goal else fresh
-        )
-        self._source.load_state_dict(source)
+        self._bit_generator = generator.bit_generator
+        self._plain_type = self._state["type"].partition(_SEPARATOR)[0]  # without our position
+        self._seed_checksum = update_checksum(_to_json(self._bit_generator.state), 0)
+        # The position from before the restart. None once we have reached it.
+        self._seek_target = _ShufflePosition.in_state(self._state)
+
+        if self._seek_target:
+            round_start = json.loads(self._seek_target.start)
+        else:
+            state_checksum = _checksum_other_keys(self._state)
+            if state_checksum != _checksum_other_keys(self._source._init_state_dict()):
+                print(_BUFFER_LOST, flush=True)  # the state is midway, but has no position
+            plain_state = self._state | {"type": self._plain_type}
+            round_start = plain_state, self._bit_generator.state, 0, 0
+        source_state, self._bit_generator.state, self._stand_in_count, self._checksum = round_start
+        self._source.load_state_dict(source_state)
+
         self._rounds: dict[int, _ShuffleRound] = {}
-        self._number, self._taken, self._handed_out = -1, self._stand_ins, 0
+        self._round_number = -1  # the first round will be 0
+        self._rows_taken = self._stand_in_count
+        self._rows_handed_out = 0
         # None until the state shows the source's position in this round.
-        self._beside: int | None = None
+        self._other_keys_checksum: int | None = None
         self._shuffle = BufferShuffledExamplesIterable(
             self, shuffle.buffer_size, _UncopiedGenerator(generator)
         )
 
     def rows(self) -> Iterator[Any]:
-        for number, row in self._shuffle:
-            if self._hand_out({number: 1}):
+        """Yield the shuffled rows, except those that were handed out before the restart."""
+        for round_number, row in self._shuffle:
+            if self._hand_out({round_number: 1}):
                 yield row
-        if self._goal:
+        if self._seek_target:
             raise SeekFailed
 
     def tables(self) -> Iterator[Any]:
+        """Yield the shuffled Arrow tables, except those that were handed out before the restart."""
         for key, table in self._shuffle.iter_arrow():
-            if self._hand_out(Counter(table[_ROUND].to_numpy().tolist())):
-                yield key, table.drop_columns(_ROUND)
-        if self._goal:
+            if self._hand_out(Counter(table[_ROUND_COLUMN].to_numpy().tolist())):
+                yield key, table.drop_columns(_ROUND_COLUMN)
+        if self._seek_target:
             raise SeekFailed
 
     def __iter__(self) -> Iterator[Any]:
         """Feed the shuffle with rows."""
-        yield from [(_STAND_IN, None)] * self._stand_ins
-        for key, row in self._in_rounds(self._source):
-            self._take(1, row)
-            yield self._number, (key, row)
+        yield from [(_STAND_IN, None)] * self._stand_in_count
+        for key, row in self._split_into_rounds(self._source):
+            self._count_taken_rows(1, row)
+            yield self._round_number, (key, row)
 
     def iter_arrow(self) -> Iterator[Any]:
-        """Feed the shuffle with tables."""
-        missing = self._stand_ins
-        for key, table in self._in_rounds(self._source.iter_arrow()):
-            if missing and len(table):  # only a real row shows the schema
-                yield key, _mark_rows(table.take(pa.nulls(missing, pa.int64())), _STAND_IN)
-                missing = 0
-            self._take(len(table), _digests(table))
-            yield key, _mark_rows(table, self._number)
+        """Feed the shuffle with tables, after a table of null rows that stand in for older rows."""
+        missing_stand_ins = self._stand_in_count
+        for key, table in self._split_into_rounds(self._source.iter_arrow()):
+            if missing_stand_ins and len(table):  # only a real row shows the schema
+                yield (
+                    key,
+                    _mark_rows(table.take(pa.nulls(missing_stand_ins, pa.int64())), _STAND_IN),
+                )
+                missing_stand_ins = 0
+            self._count_taken_rows(len(table), _hash_rows(table))
+            yield key, _mark_rows(table, self._round_number)
 
-    def _in_rounds(self, items: Iterable[Any]) -> Iterator[Any]:
+    def _split_into_rounds(self, items: Iterable[Any]) -> Iterator[Any]:
+        """Yield the items, and begin a new round whenever the shuffle has handed out rows."""
         self._begin_round()
         for item in items:
             yield item
-            if self._handed_out > self._rounds[self._number].handed_out:
+            if self._rows_handed_out > self._rounds[self._round_number].handed_out:
                 self._begin_round()
 
     def _begin_round(self) -> None:
-        self._number = self._number + 1
-        self._beside = None
+        """Start the next round, and record all that a restart needs to begin there."""
+        self._round_number = self._round_number + 1
+        self._other_keys_checksum = None
         start = [
             self._source.state_dict(),
-            self._bits.state,
-            self._taken - self._handed_out,
+            self._bit_generator.state,
+            self._rows_taken - self._rows_handed_out,  # the rows in the buffer
             self._checksum,
         ]
-        self._rounds[self._number] = _ShuffleRound(_json(start), self._handed_out)
+        self._rounds[self._round_number] = _ShuffleRound(_to_json(start), self._rows_handed_out)
 
-    def _take(self, count: int, content: Any) -> None:
-        self._rounds[self._number].buffered += count
-        self._taken += count
+    def _count_taken_rows(self, count: int, content: Any) -> None:
+        self._rounds[self._round_number].buffered += count
+        self._rows_taken += count
         self._checksum = update_checksum(content, self._checksum)
 
     def _hand_out(self, counts: Mapping[int, int]) -> bool:
-        """Count rows that leave the buffer, by their round.
+        """Count rows that leave the buffer, and write the new position into the state.
 
-        Return False if they had already left before the restart.
+        ``counts`` maps the number of a round to how many of its rows leave. Return False if the
+        rows had already left before the restart, so that the caller drops them.
         """
         oldest = self._oldest_round()
-        self._handed_out += sum(counts.values())
+        self._rows_handed_out += sum(counts.values())
         for number in counts.keys() - {_STAND_IN}:
             self._rounds[number].buffered -= counts[number]
-        if self._goal:
-            self._approach(self._goal)
+        if self._seek_target:
+            self._finish_seek_if_reached(self._seek_target)
             return False
-        if self._beside is None:
-            # For a script that loads this state without KeepStep.
+        if self._other_keys_checksum is None:
+            # Keep the source's own position current, for a script that loads it without KeepStep.
             self._state.update(self._source.state_dict())
-            self._beside = _checksum_beside(self._state)
+            self._other_keys_checksum = _checksum_other_keys(self._state)
         position = _ShufflePosition(
-            self._seed,
-            self._beside,
-            self._handed_out - oldest.handed_out,
+            self._seed_checksum,
+            self._other_keys_checksum,
+            self._rows_handed_out - oldest.handed_out,
             self._checksum,
             oldest.start,
         )
-        self._state["type"] = f"{self._kind}{_SEPARATOR}{position.as_text()}"
+        self._state["type"] = f"{self._plain_type}{_SEPARATOR}{position.as_text()}"
         return True
 
     def _oldest_round(self) -> _ShuffleRound:
@@ -250,22 +268,21 @@ class _ShufflePass:
             del self._rounds[number]
         return next(iter(self._rounds.values()))
 
-    def _approach(self, goal: _ShufflePosition) -> None:
-        if self._handed_out >= goal.handed_out:
-            if (self._seed, self._handed_out, self._checksum) != (
-                goal.seed,
-                goal.handed_out,
-                goal.checksum,
-            ):
-                raise SeekFailed
-            self._goal = None
+    def _finish_seek_if_reached(self, target: _ShufflePosition) -> None:
+        """End the seek once enough rows are dropped. Raises SeekFailed if they were other rows."""
+        if self._rows_handed_out < target.handed_out:
+            return
+        reached = (self._seed_checksum, self._rows_handed_out, self._checksum)
+        if reached != (target.seed, target.handed_out, target.checksum):
+            raise SeekFailed
+        self._seek_target = None
 
 
-def _mark_rows(table: Any, number: int) -> Any:
-    return table.append_column(_ROUND, pa.array(np.full(len(table), number)))
+def _mark_rows(table: pa.Table, round_number: int) -> pa.Table:
+    return table.append_column(_ROUND_COLUMN, pa.array(np.full(len(table), round_number)))
 
 
-def _digests(table: Any) -> list[int]:
+def _hash_rows(table: pa.Table) -> list[int]:
     """Hash a copy of the rows, because the buffers of a slice also hold its neighbors."""
     return [
         xxhash.xxh3_64_intdigest(batch.serialize())
@@ -273,9 +290,10 @@ def _digests(table: Any) -> list[int]:
     ]
 
 
-def _checksum_beside(state: dict[str, Any]) -> int:
-    return update_checksum(_json(state | {"type": None}), 0)
+def _checksum_other_keys(state: dict[str, Any]) -> int:
+    """Return a checksum of a shuffle's state without ``type``, which holds our position."""
+    return update_checksum(_to_json(state | {"type": None}), 0)
 
 
-def _json(value: Any) -> str:
+def _to_json(value: Any) -> str:
     return json.dumps(value, sort_keys=True, default=np.ndarray.tolist)

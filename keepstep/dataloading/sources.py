@@ -11,7 +11,7 @@ import weakref
 from collections.abc import Callable, Mapping
 from functools import cache, partial
 from numbers import Integral
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from keepstep.dataloading.base import LoaderPosition, has_length
 from keepstep.dataloading.batch_tracker import EARLY, BatchTracker
@@ -24,26 +24,30 @@ from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.elastic import copy_tree
 from keepstep.state.pickle_guard import restrict_pickle
 
+if TYPE_CHECKING:
+    import torch
+    from torch.utils.data import DataLoader
+
 # Name of the attached state. It may differ between two runs that train alike.
 PREFETCHING = "prefetching"
 STATED_DEPTH = "keepstep_prefetch_depth"  # attribute; see ``keepstep.data.set_prefetch_depth``
-GUESSED = (
+GUESSED_POSITION_WARNING = (
     "When this state was saved, KeepStep could not tell which batch of {name} training had "
     "reached. A few samples may now be skipped or repeated. "
     "To avoid that, call keepstep.data.set_prefetch_depth, "
     "and let a thread hand each batch over through a queue.Queue"
 )
-INEXACT = (
+INEXACT_STREAM_WARNING = (
     "{name} saves the state_dict of a streaming dataset, which leaves out buffered samples, "
     "so a restart may skip or repeat some. "
     "Put the stream directly into a StatefulDataLoader, and pass only that loader to run.restore"
 )
-UNKNOWN_VERSION = (
+UNKNOWN_VERSION_WARNING = (
     "KeepStep cannot follow {name} with this version of torchdata or datasets, "
     "and saves only its own state_dict. A restart may skip or repeat buffered samples. "
     "Upgrade both libraries and KeepStep"
 )
-_EPOCHS = "keepstep_epochs"
+_EPOCHS_KEY = "keepstep_epochs"
 BATCHES = "keepstep.data.Batches"
 _SOURCES = BATCHES, LOADER
 DISPATCHER = "accelerate.data_loader.DataLoaderDispatcher"
@@ -62,12 +66,13 @@ class BatchTrackerGroup:
         self.by_name: dict[str, BatchTracker] = {}
         self._loaders: dict[str, _LoaderStates] = {}
         # Restored positions that are right only without a prefetcher.
-        self._unconfirmed: set[str] = set()
-        self._has_trainer = False  # then its own position decides
+        self._names_with_guessed_position: set[str] = set()
+        self._has_trainer = False  # a trainer's ``DataPosition`` is among the parts, and decides
 
     def follow(self, parts: Mapping[str, Any]) -> None:
-        """Follow the sources among the parts and their attributes, from their current
-        position on.
+        """Start to track the data sources among the parts and among their attributes.
+
+        ``parts`` are the objects that the script has passed to ``run.restore``, by name.
         """
         self.by_name = {}
         self._loaders = {}
@@ -77,40 +82,41 @@ class BatchTrackerGroup:
         )
         for part_name, part in parts.items():
             position = find_loader_position(part) if isinstance_by_name(part, *PREPARED) else None
-            if position is not None:  # ``Run.restore`` has created it
-                position.feed.warn, self.by_name[part_name] = (
-                    partial(self.warn, part_name),
-                    position.feed,
-                )
+            if position is not None:  # ``Run.restore`` has created it, with its tracker
+                position.feed.warn = partial(self.warn, part_name)
+                self.by_name[part_name] = position.feed
                 position.feed.depth.stated = vars(part).get(STATED_DEPTH)
                 continue
             if isinstance_by_name(part, STREAM) or holds_inexact_stream(
                 part.dataset if isinstance_by_name(part, LOADER) else part
             ):
-                self.warn(part_name, INEXACT)
-            held = {
+                self.warn(part_name, INEXACT_STREAM_WARNING)
+            sources_in_attributes = {
                 f"{part_name}.{key}": value
                 for key, value in getattr(part, "__dict__", {}).items()
                 if isinstance_by_name(value, *_SOURCES)
             }
-            for name, source in ({part_name: part} | held).items():
-                warn = partial(self.warn, name)
-                if isinstance_by_name(source, LOADER) and not can_follow(source):
-                    warn(UNKNOWN_VERSION)
-                    continue
-                if isinstance_by_name(source, BATCHES):
-                    feed = source.feed or source.follow(BatchTracker(warn))
-                elif isinstance_by_name(source, LOADER):
-                    self._loaders[name] = _loaders.get(source) or _LoaderStates(
-                        source, BatchTracker(warn)
-                    )
-                    feed = self._loaders[name].feed
-                else:
-                    continue
-                feed.depth.stated = vars(source).get(STATED_DEPTH, 0 if self._has_trainer else None)
-                if feed not in self.by_name.values():
-                    feed.warn = warn
-                    self.by_name[name] = feed
+            for name, source in ({part_name: part} | sources_in_attributes).items():
+                self._follow_source(name, source)
+
+    def _follow_source(self, name: str, source: Any) -> None:
+        """Track ``source`` if it is a ``Batches`` or a StatefulDataLoader. Ignore anything else."""
+        warn = partial(self.warn, name)
+        if isinstance_by_name(source, LOADER) and not can_follow(source):
+            warn(UNKNOWN_VERSION_WARNING)
+            return
+        if isinstance_by_name(source, BATCHES):
+            tracker = source.feed or source.follow(BatchTracker(warn))
+        elif isinstance_by_name(source, LOADER):
+            self._loaders[name] = _loaders.get(source) or _LoaderStates(source, BatchTracker(warn))
+            tracker = self._loaders[name].feed
+        else:
+            return
+        default_depth = 0 if self._has_trainer else None
+        tracker.depth.stated = vars(source).get(STATED_DEPTH, default_depth)
+        if tracker not in self.by_name.values():  # a source with several names keeps its first
+            tracker.warn = warn
+            self.by_name[name] = tracker
 
     def warn(self, name: str, text: str) -> None:
         self._warn(text.format(name=name), text.format(name=name))
@@ -119,27 +125,29 @@ class BatchTrackerGroup:
         """Return what a restart should know about each position."""
         return {
             name: {
-                "guessed": feed.is_guessed,
-                "ahead": feed.depth.value,
-                "sizes": sorted(feed.depth.sizes)[:2],
-                "generator": self._generator_of(name),
+                "guessed": tracker.is_guessed,
+                "ahead": tracker.depth.value,
+                "sizes": sorted(tracker.depth.sizes)[:2],  # two show that steps are uneven
+                "generator": self._get_generator_state_to_save(name),
             }
-            for name, feed in self.by_name.items()
+            for name, tracker in self.by_name.items()
         }
 
-    def _generator_of(self, name: str) -> Any:
-        """Of the loaders that share a generator, only the one that trains saves it."""
-        own = self._loaders.get(name)
-        if own is None:
+    def _get_generator_state_to_save(self, name: str) -> torch.Tensor | None:
+        """Return the state of this loader's ``generator``, or None if it has none to save.
+
+        If several loaders share a generator, only the one that trains saves it.
+        """
+        loader = self._loaders.get(name)
+        if loader is None:
             return None
-        sharing = (other for other in self._loaders.values() if other.generator is own.generator)
-        return (
-            own.generator_state()
-            if own is min(sharing, key=lambda other: other.feed.only_whole_passes)
-            else None
-        )
+        sharing = (other for other in self._loaders.values() if other.generator is loader.generator)
+        # Validation data is read in whole passes, and False sorts first.
+        training_loader = min(sharing, key=lambda other: other.feed.only_whole_passes)
+        return loader.generator_state() if loader is training_loader else None
 
     def resume(self, state: Mapping[str, Any]) -> None:
+        """Load the result of ``state`` from before the restart."""
         for name in state.keys() & self.by_name.keys():
             depth = self.by_name[name].depth
             depth.restored = state[name]["ahead"]
@@ -147,27 +155,31 @@ class BatchTrackerGroup:
             if name in self._loaders:
                 self._loaders[name].restore_generator(state[name].get("generator"))
             if state[name]["guessed"]:
-                self._unconfirmed.add(name)
+                self._names_with_guessed_position.add(name)
 
     def step_finished(self) -> None:
-        moved = [feed for feed in self.by_name.values() if feed.changed_since_step()]
-        for name, feed in self.by_name.items():
-            feed.step_finished(is_idle=bool(moved) and feed not in moved)
-            if name in self._unconfirmed and not feed.may_clear_up:
-                self._unconfirmed.remove(name)
-                if feed.depth.value != 0:
-                    self.warn(name, GUESSED)
+        """Update each tracker after a step, and give the warnings that had to wait for steps."""
+        used_trackers = [
+            tracker for tracker in self.by_name.values() if tracker.changed_since_step()
+        ]
+        for name, tracker in self.by_name.items():
+            tracker.step_finished(is_idle=bool(used_trackers) and tracker not in used_trackers)
+            if name in self._names_with_guessed_position and not tracker.may_clear_up:
+                self._names_with_guessed_position.remove(name)
+                # The guess from before the restart was right only if there is no prefetcher.
+                if tracker.depth.value != 0:
+                    self.warn(name, GUESSED_POSITION_WARNING)
             # A validation may have any order.
-            if feed.order_warning and not (feed.only_whole_passes or self._has_trainer):
-                self.warn(name, feed.order_warning)
-                feed.order_warning = None
+            if tracker.order_warning and not (tracker.only_whole_passes or self._has_trainer):
+                self.warn(name, tracker.order_warning)
+                tracker.order_warning = None
 
     def changed_since_step(self) -> bool:
-        return any(feed.is_inside_step() for feed in self.by_name.values())
+        return any(tracker.is_inside_step() for tracker in self.by_name.values())
 
     def may_clear_up(self) -> bool:
         """Whether a snapshot should wait for a later step."""
-        return any(feed.may_clear_up for feed in self.by_name.values())
+        return any(tracker.may_clear_up for tracker in self.by_name.values())
 
 
 def can_follow(part: Any) -> bool:
@@ -200,28 +212,24 @@ def holds_inexact_stream(owner: Any) -> bool:
         for value in getattr(owner, "__dict__", {}).values()
         if isinstance_by_name(value, STREAM)
     ]
-    if not (
-        streams
-        and hasattr(owner, "state_dict")
-        and hasattr(owner, "__iter__")
-        and "torch" in sys.modules
-    ):
+    wraps_stream = streams and hasattr(owner, "state_dict") and hasattr(owner, "__iter__")
+    if not wraps_stream or "torch" not in sys.modules:  # the import below would load torch
         return False
     from keepstep.dataloading.streams import has_exact_state
 
     return not all(map(has_exact_state, streams))
 
 
-def _new_iterator(reference: Callable[[], Any]) -> Any:
+def _new_iterator(loader_ref: Callable[[], Any]) -> Any:
     """Create an iterator of a StatefulDataLoader, with an exact stream, and with workers that
     report their draws.
     """
     from keepstep.dataloading.streams import ExactStream
 
-    loader = reference()
+    loader = loader_ref()
 
     def warn(text: str) -> None:
-        states = _loaders.get(reference())
+        states = _loaders.get(loader_ref())
         if states is not None:
             states.feed.warn(text)
 
@@ -237,16 +245,16 @@ def _new_iterator(reference: Callable[[], Any]) -> Any:
     )
     with STATEFUL_LOADER.swap(loader, dataset=dataset, collate_fn=collate):
         iterator = type(loader)._get_iterator(loader)
-    _follow_iterators_like(iterator, warn)
+    _follow_iterator_class(iterator, warn)
     return iterator
 
 
 class _StateAfterBatch(NamedTuple):
     """A loader after one of its batches."""
 
-    state: Any
-    yielded: int  # in this epoch
-    generator: Any
+    state: Any  # its ``state_dict``
+    yielded: int  # batches in this epoch
+    generator: torch.Tensor | None  # the state of its ``generator``
 
 
 class _BatchesPosition(LoaderPosition):
@@ -257,6 +265,7 @@ class _BatchesPosition(LoaderPosition):
         self.feed = feed
 
     def is_between_epochs(self) -> bool:
+        """Return whether the next sample is the first of an epoch."""
         return not self._batches.state_dict()["sample"]
 
     def has_common_ends(self, world_size: int) -> bool:
@@ -273,16 +282,19 @@ class _LoaderStates(LoaderPosition):
 
     def __init__(self, loader: Any, feed: BatchTracker) -> None:
         if loader._iterator is not None:
-            _follow_iterators_like(loader._iterator, feed.warn)
+            _follow_iterator_class(loader._iterator, feed.warn)
         self.feed = feed
         self._loader = weakref.ref(loader)
-        self._states: dict[int, _StateAfterBatch] = {}
+        self._state_by_batch: dict[int, _StateAfterBatch] = {}
+        # Remember an iterator that the script created before run.restore, to warn if it is used.
         started = loader._iterator is not None and not loader._initial_iter_for_state_dict
-        self._early: Callable[[], Any] = weakref.ref(loader._iterator) if started else lambda: None
+        self._early_iterator: Callable[[], Any] = (
+            weakref.ref(loader._iterator) if started else lambda: None
+        )
         _loaders[loader] = self
         self.generator = loader.generator
-        self._restored_generator = None
-        is_restored = "_get_iterator" in vars(loader)
+        self._restored_generator: torch.Tensor | None = None
+        is_restored = "_get_iterator" in vars(loader)  # ``begin_restored_epoch`` has replaced it
         STATEFUL_LOADER.replace(
             loader, state_dict=self._state_dict, _get_iterator=self._first_iterator
         )
@@ -295,6 +307,10 @@ class _LoaderStates(LoaderPosition):
             loader.load_state_dict(type(loader).state_dict(loader))
 
     def _first_iterator(self) -> Any:
+        """Create the loader's first iterator, and then restore the generator that this draws from.
+
+        It stands in for ``loader._get_iterator`` once. Later calls go to ``_new_iterator``.
+        """
         loader: Any = self._loader()
         STATEFUL_LOADER.replace(loader, _get_iterator=partial(_new_iterator, self._loader))
         iterator = loader._get_iterator()
@@ -306,9 +322,12 @@ class _LoaderStates(LoaderPosition):
         loader: Any = self._loader()
         if loader.next_iter_state is not None:  # it has not applied its restored position yet
             return False
-        after = self.lagging_state()
-        used = getattr(loader._iterator, "_num_yielded", 0) if after is None else after.yielded
-        return used in (0, len(loader))
+        lagging = self.lagging_state()
+        if lagging is None:
+            used_batches = getattr(loader._iterator, "_num_yielded", 0)
+        else:
+            used_batches = lagging.yielded
+        return used_batches in (0, len(loader))
 
     def has_common_ends(self, world_size: int) -> bool:
         loader: Any = self._loader()
@@ -322,25 +341,29 @@ class _LoaderStates(LoaderPosition):
         return self.feed.began_at_end
 
     def lagging_state(self) -> _StateAfterBatch | None:
-        """Return the loader as training has left it, or None if it has not moved since."""
-        # Else only the loader itself knows that its pass has ended.
-        may_move = self.feed.threaded and not self.feed.only_whole_passes
-        return (
-            self._states.get(self.feed.used())
-            if may_move or self.feed.used() < self.feed.handed_out
-            else None
-        )
+        """Return the loader's state after the last batch that training has used.
+
+        Return None if the loader has not moved since. Then its own state is better, because only
+        the loader knows that its pass has ended.
+        """
+        thread_may_move_it = self.feed.threaded and not self.feed.only_whole_passes
+        if thread_may_move_it or self.feed.used() < self.feed.handed_out:
+            return self._state_by_batch.get(self.feed.used())
+        return None
 
     def _state_dict(self) -> Any:
+        """Stand in for ``loader.state_dict``, and return the position of training."""
         loader: Any = self._loader()
-        after = self.lagging_state()
-        return type(loader).state_dict(loader) | _epochs(loader) if after is None else after.state
+        lagging = self.lagging_state()
+        if lagging is not None:
+            return lagging.state
+        return type(loader).state_dict(loader) | _get_epochs_state(loader)
 
-    def generator_state(self) -> Any:
-        after = self.lagging_state()
-        return _generator_state(self._loader()) if after is None else after.generator
+    def generator_state(self) -> torch.Tensor | None:
+        lagging = self.lagging_state()
+        return _generator_state(self._loader()) if lagging is None else lagging.generator
 
-    def restore_generator(self, state: Any) -> None:
+    def restore_generator(self, state: torch.Tensor | None) -> None:
         """Restore the loader's ``generator``.
 
         torchdata restores it without the seed that each epoch draws, so later epochs would get
@@ -354,98 +377,109 @@ class _LoaderStates(LoaderPosition):
         else:
             self.generator.set_state(state)
 
-    def _remember(self, number: int, iterator: Any) -> None:
+    def _remember_state(self, batch_number: int, iterator: Any) -> None:
         loader = self._loader()
-        self._states[number] = _StateAfterBatch(
-            copy_tree(iterator.state_dict()) | _epochs(loader),
+        self._state_by_batch[batch_number] = _StateAfterBatch(
+            copy_tree(iterator.state_dict()) | _get_epochs_state(loader),
             iterator._num_yielded,
             _generator_state(loader),
         )
 
-    def fetch(self, iterator: Any, fetch: Callable[[Any], Any]) -> Any:
-        feed = self.feed
+    def fetch(self, iterator: Any, original_next: Callable[[Any], Any]) -> Any:
+        """Return the iterator's next batch, and remember the loader's state after it if needed."""
+        tracker = self.feed
         loader: Any = self._loader()
-        # Persistent workers start again with the same iterator.
-        if iterator is self._early() and (
+        # Persistent workers start again with the same iterator, which is fine from its first batch.
+        if iterator is self._early_iterator() and (
             iterator._num_yielded or not getattr(loader, "persistent_workers", False)
         ):
-            feed.warn(EARLY)
-        self._early = lambda: None
-        if not feed.handed_out:
-            self._remember(0, iterator)
-            feed.order_warning = check_order(loader, self._states[0].state)
-        feed.begin_fetch()
+            tracker.warn(EARLY)
+        self._early_iterator = lambda: None
+        if not tracker.handed_out:
+            self._remember_state(0, iterator)
+            tracker.order_warning = check_order(loader, self._state_by_batch[0].state)
+        tracker.begin_fetch()
         try:
-            batch = fetch(iterator)
+            batch = original_next(iterator)
         except StopIteration:
-            feed.end()
+            tracker.end()
             raise
-        if feed.needs_history():
-            self._remember(feed.handed_out + 1, iterator)
-        for number in [
+        if tracker.needs_history():
+            self._remember_state(tracker.handed_out + 1, iterator)
+        unneeded_batches = [
             number
-            for number in list(self._states)
-            if number < feed.oldest_needed or not feed.needs_history()
-        ]:
-            del self._states[number]
-        feed.hand_out()
+            for number in list(self._state_by_batch)
+            if number < tracker.oldest_needed or not tracker.needs_history()
+        ]
+        for number in unneeded_batches:
+            del self._state_by_batch[number]
+        tracker.hand_out()
         return batch
 
 
-def _epoch_holders(loader: Any) -> dict[str, Any]:
+def _epoch_holders(loader: DataLoader[Any]) -> dict[str, Any]:
+    """Return the loader's samplers and dataset, by name, if they have ``set_epoch``."""
     holders = {
         "sampler": sampler_of(loader),
         "batch_sampler": loader.batch_sampler,
         "dataset": loader.dataset,
     }
-    return {name: one for name, one in holders.items() if hasattr(type(one), "set_epoch")}
+    return {name: holder for name, holder in holders.items() if hasattr(type(holder), "set_epoch")}
 
 
-def _epochs(loader: Any) -> dict[str, Any]:
+def _get_epochs_state(loader: Any) -> dict[str, Any]:
     """Return an addition to the loader's state: what the script has passed to ``set_epoch``, which
     decides the order.
     """
-    epochs = {name: getattr(one, "epoch", None) for name, one in _epoch_holders(loader).items()}
+    epochs = {
+        name: getattr(holder, "epoch", None) for name, holder in _epoch_holders(loader).items()
+    }
     epochs = {name: int(epoch) for name, epoch in epochs.items() if isinstance(epoch, Integral)}
-    return {_EPOCHS: epochs} if epochs else {}
+    return {_EPOCHS_KEY: epochs} if epochs else {}
 
 
 def begin_restored_epoch(loader: Any, state: Mapping[str, Any]) -> None:
-    """Create the iterator of a loader that has loaded ``state``.
+    """Create the iterator of a StatefulDataLoader that has loaded ``state``.
 
-    Call it before restoring the global generators, because that draws.
+    Call it before restoring the global generators, because a new iterator draws from them.
     """
     # The script calls set_epoch too late for this iterator.
-    for name, epoch in state.get(_EPOCHS, {}).items():
+    for name, epoch in state.get(_EPOCHS_KEY, {}).items():
         if name in (holders := _epoch_holders(loader)):
             holders[name].set_epoch(epoch)
     if can_follow(loader) and "_get_iterator" not in vars(loader):
         STATEFUL_LOADER.replace(loader, _get_iterator=partial(_new_iterator, weakref.ref(loader)))
-    # It may read samples. The guard has its own hook where torchdata loads state.
+    # ``state_dict`` creates the iterator, which may unpickle samples. So lift the pickle guard: it
+    # has its own hook where torchdata loads state.
     with restrict_pickle(False):
         loader.state_dict()
 
 
-def _generator_state(loader: Any) -> Any:
+def _generator_state(loader: Any) -> torch.Tensor | None:
     return None if loader.generator is None else loader.generator.get_state()
 
 
-def _follow_iterators_like(iterator: Any, warn: Callable[[str], None]) -> None:
+def _follow_iterator_class(iterator: Any, warn: Callable[[str], None]) -> None:
+    """Patch the class that gives this iterator its ``__next__``, or warn if we cannot."""
     if not STATEFUL_LOADER.fits(iterator=iterator):
-        warn(UNKNOWN_VERSION)
+        warn(UNKNOWN_VERSION_WARNING)
         return
-    _patch_iterators(next(kind for kind in type(iterator).__mro__ if "__next__" in vars(kind)))
+    defining_class = next(base for base in type(iterator).__mro__ if "__next__" in vars(base))
+    _patch_iterators(defining_class)
 
 
 @cache
-def _patch_iterators(kind: Any) -> None:
-    fetch = kind.__next__
+def _patch_iterators(iterator_class: Any) -> None:
+    """Route ``__next__`` through ``_LoaderStates.fetch`` for the loaders that we follow."""
+    original_next = iterator_class.__next__
 
     def followed(iterator: Any) -> Any:
         states = next(
             (states for loader, states in list(_loaders.items()) if loader._iterator is iterator),
             None,
         )
-        return fetch(iterator) if states is None else states.fetch(iterator, fetch)
+        if states is None:
+            return original_next(iterator)
+        return states.fetch(iterator, original_next)
 
-    STATEFUL_LOADER.replace(kind, __next__=followed)
+    STATEFUL_LOADER.replace(iterator_class, __next__=followed)

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 from torch.utils.data import IterableDataset, get_worker_info
@@ -27,18 +27,23 @@ from keepstep.patches.data import STREAM_POSITION, STREAM_SHUFFLE
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.parts import get_random_state, set_random_state
 
-COMPARED = 32  # samples after a seek, at least
-_BYTES_PER_SAMPLE = 256  # a larger memory takes longer to check, so its anchors are further apart
-_KEY = "keepstep"
+if TYPE_CHECKING:
+    import datasets
+
+MIN_COMPARED_SAMPLES = 32  # after a seek
+# If a stream's functions reach many bytes, their digest takes longer. So anchors lie one sample
+# further apart for each this many bytes.
+_BYTES_PER_SAMPLE = 256
+_POSITION_KEY = "keepstep"
 # The operations whose mistakes show right after a seek. A mix of sources might show them much
 # later.
-_SEEKING = {"ExamplesIterable", "SelectColumnsIterable"} | {
+_SEEKABLE_OPERATIONS = {"ExamplesIterable", "SelectColumnsIterable"} | {
     f"{kind}ExamplesIterable"
     for kind in ("Arrow", "RebatchedArrow", "Mapped", "Filtered", "Formatted", "Step", "Skip")
 }
-_SHUFFLING = {"BufferShuffledExamplesIterable", "InterleavedShardsExamplesIterable"}
+_SHUFFLE_OPERATIONS = {"BufferShuffledExamplesIterable", "InterleavedShardsExamplesIterable"}
 # The versions of datasets that shuffle in rounds, as far as we have tested.
-_KNOWN_SHUFFLES = ("5.1.", "5.2.")
+_KNOWN_SHUFFLE_VERSIONS = ("5.1.", "5.2.")
 DIFFERS = (
     "The stream of {name} gave other samples than before the restart, "
     "so some may now be skipped or repeated. "
@@ -47,12 +52,15 @@ DIFFERS = (
 )
 
 
-def has_exact_state(dataset: Any) -> bool:
+def has_exact_state(dataset: datasets.IterableDataset) -> bool:
     """Whether the dataset's own ``state_dict`` covers all of its operations."""
-    return STREAM_POSITION.fits(IterableDataset=dataset) and _kinds(dataset) <= _SEEKING
+    return (
+        STREAM_POSITION.fits(IterableDataset=dataset)
+        and _operation_names(dataset) <= _SEEKABLE_OPERATIONS
+    )
 
 
-def can_seek(dataset: Any) -> bool:
+def can_seek(dataset: datasets.IterableDataset) -> bool:
     """Whether an ``ExactStream`` can seek in the dataset's operations."""
     if not STREAM_POSITION.fits(IterableDataset=dataset):
         return False
@@ -63,35 +71,45 @@ def can_seek(dataset: Any) -> bool:
     ]
     if not all(STREAM_SHUFFLE.fits(BufferShuffledExamplesIterable=each) for each in shuffles):
         return False
-    knows_shuffles = sys.modules["datasets"].__version__.startswith(_KNOWN_SHUFFLES)
-    return _kinds(dataset) <= (_SEEKING | _SHUFFLING if knows_shuffles else _SEEKING)
-
-
-def starts_over(state: Any) -> bool:
-    """Whether this is a state of an ``ExactStream`` that it can only reach from its first
-    sample.
-    """
-    return (
-        isinstance(state, dict)
-        and _KEY in state
-        and not any(anchor[0] for anchor in json.loads(state[_KEY])[-1][:1])
+    knows_shuffles = sys.modules["datasets"].__version__.startswith(_KNOWN_SHUFFLE_VERSIONS)
+    return _operation_names(dataset) <= (
+        _SEEKABLE_OPERATIONS | _SHUFFLE_OPERATIONS if knows_shuffles else _SEEKABLE_OPERATIONS
     )
 
 
-class ExactStream(IterableDataset):  # type: ignore[misc]
+def starts_over(state: Any) -> bool:
+    """Return whether an ``ExactStream`` must read from its first sample to reach this state."""
+    if not isinstance(state, dict) or _POSITION_KEY not in state:
+        return False
+    *_, anchors = json.loads(state[_POSITION_KEY])
+    return not anchors or not _Anchor(*anchors[0]).sample_count
+
+
+class _Anchor(NamedTuple):
+    """A place in a pass to which the dataset can seek exactly. It is saved as a JSON list."""
+
+    sample_count: int  # the samples before it
+    checksum: int  # of those samples
+    dataset_state: Any
+
+
+class ExactStream(IterableDataset[Any]):
     """Stands in for ``dataset`` in a loader.
 
     Each worker has its own copy. A loaded state applies to the next pass only.
     """
 
-    def __init__(self, dataset: Any, warn: Callable[[str], None] | None = None) -> None:
+    def __init__(
+        self, dataset: datasets.IterableDataset, warn: Callable[[str], None] | None = None
+    ) -> None:
         self._dataset = dataset
         self._warn = warn
-        self._seeks = can_seek(dataset)
-        self._loaded: dict[str, Any] | None = None
-        self._origin: Any = None  # the dataset's state at sample 0, if the pass began midway
-        self._count = self._checksum = 0
-        self._anchors: list[Any] = []  # up to two of [count, checksum, the dataset's state]
+        self._can_seek = can_seek(dataset)
+        self._loaded_state: dict[str, Any] | None = None
+        self._origin_state: Any = None  # the dataset's state at sample 0, if the pass began midway
+        self._sample_count = 0  # in this pass
+        self._checksum = 0  # of those samples
+        self._anchors: list[_Anchor] = []  # the newest two, the older one first
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -107,79 +125,107 @@ class ExactStream(IterableDataset):  # type: ignore[misc]
         """
         return {
             **self._dataset.state_dict(),
-            _KEY: json.dumps([self._origin, self._count, self._checksum, self._anchors]),
+            _POSITION_KEY: json.dumps(
+                [self._origin_state, self._sample_count, self._checksum, self._anchors]
+            ),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._loaded = state
+        self._loaded_state = state
 
     def __iter__(self) -> Iterator[Any]:
-        state = self._loaded or {}
-        self._loaded = None
-        fresh = (state or self._dataset._starting_state_dict, 0, 0, list[Any]())
-        self._origin, self._count, self._checksum, self._anchors = (
-            json.loads(state[_KEY]) if _KEY in state else fresh
-        )
-        return self._continued()
+        """Begin a pass, at the position of the loaded state if there is one."""
+        state = self._loaded_state or {}
+        self._loaded_state = None
+        if _POSITION_KEY in state:
+            position = json.loads(state[_POSITION_KEY])
+            self._origin_state, self._sample_count, self._checksum, anchors = position
+            self._anchors = [_Anchor(*anchor) for anchor in anchors]
+        else:  # no state, or one that the dataset has saved by itself
+            self._origin_state = state or self._dataset._starting_state_dict
+            self._sample_count = 0
+            self._checksum = 0
+            self._anchors = []
+        return self._resume_pass()
 
-    def _continued(self) -> Iterator[Any]:
-        goal = (self._count, self._checksum)
-        memory = _digest_functions(self._dataset) if self._seeks else None
-        self._seeks = memory is not None
-        for failed_seeks, anchor in enumerate(
-            [*self._anchors[: self._seeks], [0, 0, self._origin]]
-        ):
-            if not anchor[0] and goal[0] > 2 * COMPARED:
+    def _resume_pass(self) -> Iterator[Any]:
+        """Skip the samples that were read before the restart, and yield the rest.
+
+        Try the older anchor first, then the start of the pass. Warn if neither gives the saved
+        checksum.
+        """
+        target_count = self._sample_count
+        target_checksum = self._checksum
+        functions_digest = _digest_functions(self._dataset) if self._can_seek else None
+        self._can_seek = functions_digest is not None
+        anchors_to_try = self._anchors[:1] if self._can_seek else []
+        anchors_to_try.append(_Anchor(0, 0, self._origin_state))
+
+        for failed_seeks, anchor in enumerate(anchors_to_try):
+            is_from_start = not anchor.sample_count
+            if is_from_start and target_count > 2 * MIN_COMPARED_SAMPLES:
                 print(
                     "keepstep: The stream cannot seek exactly, "
-                    f"so this restart reads {goal[0]} samples again",
+                    f"so this restart reads {target_count} samples again",
                     flush=True,
                 )
-            samples = self._read(anchor, memory)
+            samples = self._read_from_anchor(anchor, functions_digest)
             # An old state may not even load into a changed stream. Any other error comes again when
             # we read from the start.
-            with suppress(Exception) if anchor[0] else nullcontext():
-                _discard(samples, goal[0] - anchor[0])
-            # 0: the checksum saw nothing.
-            if (self._count, self._checksum) == goal and (self._checksum or not failed_seeks):
+            with nullcontext() if is_from_start else suppress(Exception):
+                _discard_samples(samples, target_count - anchor.sample_count)
+            is_at_target = (self._sample_count, self._checksum) == (target_count, target_checksum)
+            # A checksum of 0 has seen no content, so it cannot outweigh a failed seek.
+            if is_at_target and (self._checksum or not failed_seeks):
                 break
         else:
             if self._warn:
                 self._warn(DIFFERS)
         yield from samples
 
-    def _read(self, anchor: list[Any], memory: tuple[int, int] | None) -> Iterator[Any]:
-        self._count, self._checksum, state = anchor
+    def _read_from_anchor(
+        self, anchor: _Anchor, functions_digest: tuple[int, int] | None
+    ) -> Iterator[Any]:
+        """Yield the samples from ``anchor`` on, count them, and set new anchors on the way.
+
+        ``functions_digest`` is the result of ``_digest_functions`` when the pass began. Once the
+        functions have changed their state, the stream can no longer seek.
+        """
+        self._sample_count, self._checksum, start_state = anchor
         self._anchors = [anchor]
-        before = None
-        distance = max(COMPARED, memory[1] // _BYTES_PER_SAMPLE if memory else 0)
-        for sample in _samples_from(self._dataset, state):
-            is_due = self._seeks and self._count + 1 >= self._anchors[-1][0] + distance
-            after = self._dataset.state_dict() if is_due else None
-            # A state that does not move with the next sample is ahead of it.
-            if before and after and after != before:
-                self._seeks = _digest_functions(self._dataset) == memory
-                self._anchors = (
-                    [self._anchors[-1], [self._count, self._checksum, before]]
-                    if self._seeks
-                    else []
-                )
-                after = None
-            self._count, self._checksum, before = (
-                self._count + 1,
-                update_checksum(sample, self._checksum),
-                after,
+        _, digested_bytes = functions_digest or (0, 0)
+        anchor_distance = max(MIN_COMPARED_SAMPLES, digested_bytes // _BYTES_PER_SAMPLE)
+        state_before = None
+        for sample in _samples_from(self._dataset, start_state):
+            is_anchor_due = (
+                self._can_seek
+                and self._sample_count + 1 >= self._anchors[-1].sample_count + anchor_distance
             )
+            state_after = self._dataset.state_dict() if is_anchor_due else None
+            # A state that does not move with the next sample is ahead of it, and cannot be an
+            # anchor.
+            if state_before and state_after and state_after != state_before:
+                self._can_seek = _digest_functions(self._dataset) == functions_digest
+                if self._can_seek:
+                    new_anchor = _Anchor(self._sample_count, self._checksum, state_before)
+                    self._anchors = [self._anchors[-1], new_anchor]
+                else:
+                    self._anchors = []
+                state_after = None
+            self._checksum = update_checksum(sample, self._checksum)
+            self._sample_count += 1
+            state_before = state_after
             yield sample
 
 
-def _samples_from(dataset: Any, state: Any) -> Iterator[Any]:
+def _samples_from(dataset: datasets.IterableDataset, state: Any) -> Iterator[Any]:
+    """Yield the dataset's samples from ``state`` on, with seekable shuffles where possible."""
     operations = dataset._ex_iterable
-    if can_seek(dataset) and _kinds(dataset) & _SHUFFLING:
+    if can_seek(dataset) and _operation_names(dataset) & _SHUFFLE_OPERATIONS:
         from keepstep.dataloading.shuffles import make_shuffles_seekable
 
         operations = make_shuffles_seekable(operations)
-    # Later passes must not begin there too.
+    # Swap only until the first sample is read, or later passes would begin at ``state`` too.
     with (
         STREAM_POSITION.swap(dataset, _ex_iterable=operations, _starting_state_dict=state),
         _loading_only_own_shards(dataset),
@@ -190,10 +236,11 @@ def _samples_from(dataset: Any, state: Any) -> Iterator[Any]:
     yield from samples
 
 
-def _loading_only_own_shards(dataset: Any) -> AbstractContextManager[Any]:
-    """A worker loads its state twice, first into the operations of all workers' shards.
+def _loading_only_own_shards(dataset: datasets.IterableDataset) -> AbstractContextManager[Any]:
+    """Return a context in which a loader's worker loads its state only into its own shards.
 
-    With interleaved shards, that raises.
+    ``datasets`` loads it twice, first into the operations of all workers' shards. With interleaved
+    shards, that raises.
     """
 
     def prepare(original: Any, /, *args: Any, **options: Any) -> Any:
@@ -207,7 +254,7 @@ def _loading_only_own_shards(dataset: Any) -> AbstractContextManager[Any]:
     )
 
 
-def _discard(samples: Iterator[Any], count: int) -> None:
+def _discard_samples(samples: Iterator[Any], count: int) -> None:
     """Read samples without using up the random numbers of training."""
     if not count:
         return
@@ -220,21 +267,22 @@ def _discard(samples: Iterator[Any], count: int) -> None:
         set_random_state(generators)
 
 
-def _kinds(dataset: Any) -> set[str]:
+def _operation_names(dataset: datasets.IterableDataset) -> set[str]:
     return {type(operation).__name__ for operation in _operations(dataset)}
 
 
-def _operations(dataset: Any) -> Iterator[Any]:
+def _operations(dataset: datasets.IterableDataset) -> Iterator[Any]:
+    """Yield the dataset's chain of operations, from the last one back to its source."""
     operation = dataset._ex_iterable
     while operation is not None:
         yield operation
         operation = getattr(operation, "ex_iterable", None)
 
 
-def _digest_functions(dataset: Any) -> tuple[int, int] | None:
-    """Return ``digest_reachable_state`` the stream's functions and of its generator.
+def _digest_functions(dataset: datasets.IterableDataset) -> tuple[int, int] | None:
+    """Return ``digest_reachable_state`` of the stream's map and filter functions and its reader.
 
-    A seek would lose a change in it.
+    A seek would lose any change in what they remember. Return None if we cannot inspect them.
     """
     *operations, source = _operations(dataset)
     try:
@@ -245,6 +293,7 @@ def _digest_functions(dataset: Any) -> tuple[int, int] | None:
         ]
         reader = getattr(source, "generate_tables_fn", None) or source.generate_examples_fn
         builder: Any = getattr(reader, "__self__", None)
+        # Of a builder, hash only the script's generator function, or else the builder's class.
         if isinstance_by_name(builder, "datasets.builder.DatasetBuilder"):
             reader = (
                 (builder.config.generator, source.kwargs)

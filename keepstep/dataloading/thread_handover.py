@@ -23,11 +23,13 @@ _TAG = "_keepstep_batches"
 
 
 class _ThreadArrivals(threading.local):
+    """The newest batch of each source that has reached this thread, by the source's callback."""
+
     def __init__(self) -> None:
         self.numbers: dict[ArrivalCallback, int] = {}
 
 
-_reached = _ThreadArrivals()
+_thread_arrivals = _ThreadArrivals()
 
 
 def note_arrival(receive: ArrivalCallback, number: int) -> None:
@@ -36,10 +38,11 @@ def note_arrival(receive: ArrivalCallback, number: int) -> None:
     ``receive`` is called in each thread that it reaches from here.
     """
     _patch_queues()
-    _reached.numbers[receive] = max(number, _reached.numbers.get(receive, 0))
+    _thread_arrivals.numbers[receive] = max(number, _thread_arrivals.numbers.get(receive, 0))
 
 
-def _arrive(numbers: dict[ArrivalCallback, int], in_order: bool) -> None:
+def _deliver_tag(numbers: dict[ArrivalCallback, int], in_order: bool) -> None:
+    """Tell each source that its batch has reached this thread, with an item that it took out."""
     for receive, number in numbers.items():
         note_arrival(receive, number)
         receive(number, in_order)
@@ -47,34 +50,35 @@ def _arrive(numbers: dict[ArrivalCallback, int], in_order: bool) -> None:
 
 @cache
 def _patch_queues() -> None:
+    """Make queues and futures tag each item with the batches that have reached its sender."""
     PREFETCH_QUEUES.check(Queue=Queue, Future=Future)
     queue: Any = Queue
     future: Any = Future
-    put = queue._put
-    get = queue._get
-    set_result = future.set_result
-    result = future.result
+    original_put = queue._put
+    original_get = queue._get
+    original_set_result = future.set_result
+    original_result = future.result
 
     # A queue calls these two while it holds its lock.
     def tagged_put(self: Any, item: Any) -> None:
-        put(self, item)
-        vars(self).setdefault(_TAG, deque()).append(dict(_reached.numbers))
+        original_put(self, item)
+        vars(self).setdefault(_TAG, deque()).append(dict(_thread_arrivals.numbers))
 
     def tagged_get(self: Any) -> Any:
         tags = vars(self).get(_TAG, ())
         while len(tags) > len(self.queue):  # the script has cleared the queue
             tags.popleft()
         if tags and len(tags) == len(self.queue):  # older items have no tag
-            _arrive(tags.popleft(), in_order=True)
-        return get(self)
+            _deliver_tag(tags.popleft(), in_order=True)
+        return original_get(self)
 
     def tagged_set_result(self: Any, value: Any) -> None:
-        setattr(self, _TAG, dict(_reached.numbers))
-        set_result(self, value)
+        setattr(self, _TAG, dict(_thread_arrivals.numbers))
+        original_set_result(self, value)
 
     def tagged_result(self: Any, timeout: float | None = None) -> Any:
-        value = result(self, timeout)
-        _arrive(getattr(self, _TAG, {}), in_order=False)
+        value = original_result(self, timeout)
+        _deliver_tag(getattr(self, _TAG, {}), in_order=False)
         return value
 
     PREFETCH_QUEUES.replace(queue, _put=tagged_put, _get=tagged_get)

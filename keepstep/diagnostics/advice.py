@@ -9,100 +9,122 @@ from typing import Any
 from keepstep.diagnostics.object_walk import CandidateKind, StateCandidate
 from keepstep.state import arrays
 
-OPTIMIZER = (
+# Problems. Each warning is one of these, followed by a remedy.
+UNSAVED_OPTIMIZER = (
     "An optimizer ({type}) trained step {step} but is not saved, "
     "so a restart loses its state. It is {path}. "
 )
-CHANGES = "{what} changes during training but is not saved, so a restart sets it back. "
-DATA = (
+UNSAVED_VALUE = "{what} changes during training but is not saved, so a restart sets it back. "
+UNSAVED_POSITION = (
     "The training data comes from {path} ({type}), but its position is not saved, "
     "so a restart repeats some samples and skips others. "
 )
 
-PASS = "Pass it to run.restore or to the KeepStep callback"
-REPLACES = (
-    f"{PASS}. If it replaces another optimizer, pass it to run.step once, under the old one's name"
+# Remedies.
+PASS_AS_PART = "Pass it to run.restore or to the KeepStep callback"
+PASS_OPTIMIZER = (
+    f"{PASS_AS_PART}. "
+    "If it replaces another optimizer, pass it to run.step once, under the old one's name"
 )
-TREE = (
+RESTORE_TREE = (
     "Restore it with `{name} = run.restore({name}={name}, ...).{name}`, "
     "and pass it to each step: `run.step({name}={name})`"
 )
-OR_STEPS = ". If it only counts steps, use run.steps instead"
-INSIDE = (
+OR_USE_RUN_STEPS = ". If it only counts steps, use run.steps instead"
+ADD_TO_STATE_DICT = (
     "Add it to the state_dict of {part}: as a persistent buffer, with get_extra_state, "
     "or through a part of your own that has state_dict and load_state_dict"
 )
-WRAPPED = (
+COVER_MASTER_WEIGHTS = (
     "Pass run.restore an object whose state_dict and load_state_dict cover the optimizer's state "
     "and its master weights"
 )
-OBJECT = "Pass run.restore an object whose state_dict and load_state_dict save and restore it"
-BATCHES = "Pass it to run.restore"
-LOADER = "Use keepstep.data.Batches or torchdata's StatefulDataLoader, and pass it to run.restore"
+WRAP_IN_OBJECT = (
+    "Pass run.restore an object whose state_dict and load_state_dict save and restore it"
+)
+PASS_DATA = "Pass it to run.restore"
+USE_STATEFUL_LOADER = (
+    "Use keepstep.data.Batches or torchdata's StatefulDataLoader, and pass it to run.restore"
+)
 
 
 def build_warnings(
     lost: Iterable[StateCandidate], parts: dict[str, Any], step: int
 ) -> Iterator[tuple[str, str]]:
-    """Yield (key, text) for each thing that the user has to fix, optimizers first."""
-    groups: dict[str, list[StateCandidate]] = {}
-    named: set[int] = set()
-    for found in sorted(
-        lost,
-        key=lambda found: (
-            found.kind is not CandidateKind.OPTIMIZER,
-            "param_groups" in found.place.path,
-        ),
-    ):
-        if found.kind is CandidateKind.NUMBER or id(found.value) not in named:
-            named.add(id(found.value))
-            # All layers of a model may have the same problem.
-            groups.setdefault(re.sub(r"\[\d+\]", "[]", found.place.holder), []).append(found)
-    for key, (first, *others) in groups.items():
-        facts = {"path": first.place.path, "type": type(first.value).__name__, "step": step}
+    """Yield (key, text) for each thing that the user has to fix, optimizers first.
+
+    ``lost`` has the objects that a restart would lose. The key identifies the warning.
+    """
+    for key, (first, *others) in _group_by_holder(lost).items():
+        place = first.place
+        facts = {"path": place.path, "type": type(first.value).__name__, "step": step}
         if first.kind is CandidateKind.OPTIMIZER:
-            yield (
-                key,
-                OPTIMIZER.format(**facts)
-                + (
-                    REPLACES
-                    if first.place.variable or _has_only_parameters(first.value)
-                    else WRAPPED
-                ),
-            )
+            problem = UNSAVED_OPTIMIZER.format(**facts)
+            can_be_passed = place.variable or _has_only_parameters(first.value)
+            remedy = PASS_OPTIMIZER if can_be_passed else COVER_MASTER_WEIGHTS
         elif first.kind is CandidateKind.DATA:
-            yield (
-                key,
-                DATA.format(**facts) + (BATCHES if hasattr(first.value, "state_dict") else LOADER),
-            )
+            problem = UNSAVED_POSITION.format(**facts)
+            remedy = PASS_DATA if hasattr(first.value, "state_dict") else USE_STATEFUL_LOADER
         else:
-            what = first.place.path + (
-                f" (and {len(others)} more in {first.place.holder})" if others else ""
-            )
-            yield key, CHANGES.format(what=what) + _suggest_remedy(first, parts)
+            subject = place.path
+            if others:
+                subject += f" (and {len(others)} more in {place.holder})"
+            problem = UNSAVED_VALUE.format(what=subject)
+            remedy = _suggest_remedy(first, parts)
+        yield key, problem + remedy
 
 
-def _suggest_remedy(found: StateCandidate, parts: dict[str, Any]) -> str:
-    place = found.place
-    if found.kind in (CandidateKind.GENERATOR, CandidateKind.STATEFUL):
-        return PASS
-    part = re.split(r"[.\[]", place.path)[0]
-    if not place.variable and part in parts and not is_tree(parts[part]):
-        return (
-            WRAPPED
-            if place.library and found.kind is CandidateKind.WEIGHT and "optimizer" in place.path
-            else INSIDE.format(part=part)
+def _group_by_holder(lost: Iterable[StateCandidate]) -> dict[str, list[StateCandidate]]:
+    """Group the objects that share a warning. One that has several paths is listed only once."""
+
+    def priority(candidate: StateCandidate) -> tuple[bool, bool]:
+        """Put optimizers first, and paths that lead through an optimizer's groups last."""
+        return candidate.kind is not CandidateKind.OPTIMIZER, "param_groups" in candidate.place.path
+
+    groups: dict[str, list[StateCandidate]] = {}
+    listed_ids: set[int] = set()
+    for candidate in sorted(lost, key=priority):
+        # Equal numbers can be one object, so their ids mean nothing.
+        if candidate.kind is CandidateKind.NUMBER or id(candidate.value) not in listed_ids:
+            listed_ids.add(id(candidate.value))
+            # All layers of a model may have the same problem, so drop the indices.
+            holder = re.sub(r"\[\d+\]", "[]", candidate.place.holder)
+            groups.setdefault(holder, []).append(candidate)
+    return groups
+
+
+def _suggest_remedy(candidate: StateCandidate, parts: dict[str, Any]) -> str:
+    """Return how the user can save a lost object that is neither an optimizer nor data."""
+    place = candidate.place
+    if candidate.kind in (CandidateKind.GENERATOR, CandidateKind.STATEFUL):
+        return PASS_AS_PART
+
+    root_name = re.split(r"[.\[]", place.path)[0]  # "model" in "model.layers[0].scale"
+    is_inside_part = not place.variable and root_name in parts and not is_tree(parts[root_name])
+    if is_inside_part:
+        is_master_weight = (
+            place.is_from_library
+            and candidate.kind is CandidateKind.WEIGHT
+            and "optimizer" in place.path
         )
-    if place.holder == part and "." not in re.sub(r"\[.*?\]", "", place.path):
-        return TREE.format(name=part) + (OR_STEPS if isinstance(found.value, int) else "")
-    return (
-        f"Pass {place.holder} to run.restore or to the KeepStep callback"
-        if place.holder != place.path
-        else OBJECT
-    )
+        if is_master_weight:
+            return COVER_MASTER_WEIGHTS
+        return ADD_TO_STATE_DICT.format(part=root_name)
+
+    path_has_attribute = "." in re.sub(r"\[.*?\]", "", place.path)
+    if place.holder == root_name and not path_has_attribute:
+        remedy = RESTORE_TREE.format(name=root_name)
+        if isinstance(candidate.value, int):
+            remedy += OR_USE_RUN_STEPS
+        return remedy
+
+    if place.holder != place.path:
+        return f"Pass {place.holder} to run.restore or to the KeepStep callback"
+    return WRAP_IN_OBJECT
 
 
 def _has_only_parameters(optimizer: Any) -> bool:
+    """Whether the optimizer trains only ``Parameter`` objects, and no plain tensors as masters."""
     weights = (
         weight for group in getattr(optimizer, "param_groups", ()) for weight in group["params"]
     )
@@ -110,7 +132,7 @@ def _has_only_parameters(optimizer: Any) -> bool:
 
 
 def is_tree(part: Any) -> bool:
-    """Whether ``run.restore`` returns a new object for this part."""
+    """Whether this part is a plain value, for which ``run.restore`` returns a new object."""
     return isinstance(part, dict | list | tuple | int | float) or (
         arrays.is_array(part) and not arrays.is_variable(part)
     )

@@ -23,13 +23,13 @@ from keepstep.diagnostics.script_analysis import ScriptAnalysis
 from keepstep.state import arrays
 from keepstep.state.arrays import isinstance_by_name
 
-# Objects that one walk visits.
-PER_PART = 30_000
-PER_VARIABLE = 4000
-IN_VARIABLES = 30_000
+# Limits for the number of objects that one walk visits.
+MAX_OBJECTS_PER_PART = 30_000
+MAX_OBJECTS_PER_VARIABLE = 4000
+MAX_OBJECTS_IN_VARIABLES = 30_000
 # A longer container is data, and we look at only a few of its items.
-LONG = 2000
-OF_LONG = 16
+LONG_CONTAINER = 2000
+ITEMS_OF_LONG_CONTAINER = 16
 _GENERATORS = (
     "random.Random",
     "numpy.random.Generator",
@@ -37,8 +37,8 @@ _GENERATORS = (
     "torch.Generator",
 )
 _MODULE_FIELDS = ("_parameters", "_buffers", "_modules")
-_INTERNAL = {*_MODULE_FIELDS, "_non_persistent_buffers_set"}
-_EMPTY = (str, bytes, bool, type(None), type, ModuleType)
+_INTERNAL_FIELDS = {*_MODULE_FIELDS, "_non_persistent_buffers_set"}
+_STATELESS_TYPES = (str, bytes, bool, type(None), type, ModuleType)
 
 
 class CandidateKind(Enum):
@@ -54,15 +54,17 @@ class CandidateKind(Enum):
 class CandidateLocation(NamedTuple):
     """Where an object was found."""
 
-    path: str  # as the user would write it
+    path: str  # as the user would write it, such as "model.layers[0].scale"
     holder: str  # the start of the path that the user would pass to run.restore
-    # In terms of ``ScriptAnalysis``: the last variable or attribute, and the string keys after it.
+    # The keys of ``ScriptAnalysis``: the last variable or attribute, and the string keys after it.
     keys: tuple[str, ...] = ()
-    variable: str = ""  # at the start of the path; empty if a part is there
-    library: bool = False  # a library's code manages it
+    variable: str = ""  # the variable at which the path starts; empty if it starts at a part
+    is_from_library: bool = False  # a library's code manages the object
 
 
 class StateCandidate(NamedTuple):
+    """An object that could be training state."""
+
     kind: CandidateKind
     place: CandidateLocation
     value: Any
@@ -72,257 +74,304 @@ class StateCandidate(NamedTuple):
 class ObjectWalker:
     """Collects the objects that could be training state, in one walk.
 
-    It has ``script`` read each file of the user that defines something we meet.
+    A part is an object that the script has passed to ``run.restore``. If the walk meets a class or
+    a function of the user, it lets ``script`` read the file that defines it.
     """
 
     def __init__(self, script: ScriptAnalysis, in_trainer: bool) -> None:
         self.found: list[StateCandidate] = []
-        self.in_parts: set[int] = set()  # ids of all that the parts reach
+        self.in_parts: set[int] = set()  # the ids of all objects that the parts reach
         self._script = script
         self.in_trainer = in_trainer
-        self._seen: set[int] = set()
-        self._kept: list[Any] = []  # so that no id is used twice
-        self._left_out: set[int] = set()
-        self._left = IN_VARIABLES
+        self._entered_ids: set[int] = set()
+        self._visited: list[Any] = []  # keeps them alive, so that Python reuses no id
+        self._ids_saved_with_owners: set[int] = set()
+        self._variables_budget = MAX_OBJECTS_IN_VARIABLES  # objects that we may still visit
 
     def __len__(self) -> int:
         """The number of objects visited."""
-        return len(self._kept)
+        return len(self._visited)
 
     def parts(self, parts: dict[str, Any], owners: Collection[Any]) -> None:
-        """Walk the parts.
+        """Collect the candidates in the parts.
 
-        Leave out all that ``owners`` hold, now and later, because their attributes are saved.
+        ``owners`` are objects whose attributes our callback saves. What they hold is no candidate,
+        here or in the variables.
         """
-        self._seen |= {id(part) for part in parts.values()}  # each goes by its own name
+        # Enter a part only under its own name, even if another part refers to it.
+        self._entered_ids |= {id(part) for part in parts.values()}
+        self._exclude_owned_objects(owners)
+        owner_ids = {id(owner) for owner in owners}
+        for name, part in parts.items():
+            if id(part) not in owner_ids:
+                self._entered_ids.discard(id(part))
+            self._walk(CandidateLocation(path=name, holder=name), part, MAX_OBJECTS_PER_PART)
+        self.in_parts = {id(value) for value in self._visited}
+
+    def _exclude_owned_objects(self, owners: Collection[Any]) -> None:
+        """Walk the owners, and keep what they hold from becoming a candidate later."""
+        nowhere = CandidateLocation(path="", holder="")
         for owner in owners:
-            self._seen.discard(id(owner))
-            self._walk(CandidateLocation("", ""), owner, PER_PART)
+            self._entered_ids.discard(id(owner))
+            self._walk(nowhere, owner, MAX_OBJECTS_PER_PART)
             # The walk does not enter a library's trainer, which may hold a reference model.
-            for held in fields_of(owner).values():
-                if isinstance_by_name(held, "torch.nn.Module"):
-                    self._walk(CandidateLocation("", ""), held, PER_PART)
-        self._left_out = {
-            id(found.value) for found in self.found if found.kind is not CandidateKind.NUMBER
+            for attribute in fields_of(owner).values():
+                if isinstance_by_name(attribute, "torch.nn.Module"):
+                    self._walk(nowhere, attribute, MAX_OBJECTS_PER_PART)
+        self._ids_saved_with_owners = {
+            id(owned.value) for owned in self.found if owned.kind is not CandidateKind.NUMBER
         }
         self.found = []
-        for name, part in parts.items():
-            self._seen -= {id(part)} - {id(owner) for owner in owners}
-            self._walk(CandidateLocation(name, name), part, PER_PART)
-        self.in_parts = {id(value) for value in self._kept}
 
     def variables(self, variables: Iterable[tuple[str, Any]]) -> None:
+        """Collect the candidates in the script's variables, which are given as (name, value)."""
+        script = self._script
         for name, value in variables:
-            if (
-                name not in self._script.overwritten
-                or name in self._script.carried
-                or name in self._script.iterated
-            ):
-                place = CandidateLocation(name, name, (name,), name)
-                # Once the limit is reached, each variable still gets a short look.
-                self._left -= self._walk(place, value, max(OF_LONG, min(PER_VARIABLE, self._left)))
+            # Each step sets such a variable afresh, like a batch or a loss.
+            is_scratch = (
+                name in script.overwritten
+                and name not in script.carried
+                and name not in script.iterated
+            )
+            if is_scratch:
+                continue
+            place = CandidateLocation(path=name, holder=name, keys=(name,), variable=name)
+            limit = min(MAX_OBJECTS_PER_VARIABLE, self._variables_budget)
+            # Once the budget is spent, each variable still gets a short look.
+            limit = max(ITEMS_OF_LONG_CONTAINER, limit)
+            self._variables_budget -= self._walk(place, value, limit)
 
     def _walk(self, start: CandidateLocation, root: Any, limit: int) -> int:
-        todo = deque([(start, root)])
-        count = 1
-        while todo:
-            place, value = todo.popleft()
-            self._kept.append(value)
-            for child in islice(self._visit(place, value), max(0, limit - count) + 1):
-                todo.extend([child] if count < limit else [])
-                count += 1
-        return count
+        """Visit up to ``limit`` objects from ``root``, breadth first. Return how many we met."""
+        queue = deque([(start, root)])
+        met = 1
+        while queue:
+            place, value = queue.popleft()
+            self._visited.append(value)
+            # ``_visit`` is lazy. Ask for one child more than fits, so that it runs in any case.
+            max_children = max(0, limit - met) + 1
+            for child in islice(self._visit(place, value), max_children):
+                if met < limit:
+                    queue.append(child)
+                met += 1
+        return met
 
-    def _note(
+    def _add_candidate(
         self, kind: CandidateKind, place: CandidateLocation, value: Any, owner: Any = None
     ) -> None:
-        if id(value) not in self._left_out:
+        if id(value) not in self._ids_saved_with_owners:
             self.found.append(StateCandidate(kind, place, value, value if owner is None else owner))
 
     def _visit(
         self, place: CandidateLocation, value: Any
     ) -> Iterator[tuple[CandidateLocation, Any]]:
-        """Note the value if it could be state, and yield what it holds."""
-        kind = type(value)
-        if issubclass(kind, _EMPTY):
+        """Add the value as a candidate if it could be state, and yield what it holds."""
+        if issubclass(type(value), _STATELESS_TYPES):
             return
         if arrays.is_number(value):
-            if not self._script.carried.isdisjoint(place.keys):
-                self._note(CandidateKind.NUMBER, place, value)
+            is_carried = not self._script.carried.isdisjoint(place.keys)
+            if is_carried:
+                self._add_candidate(CandidateKind.NUMBER, place, value)
         elif arrays.is_array(value):
-            trains = arrays.is_variable(value) or (
+            is_weight = arrays.is_variable(value) or (
                 isinstance_by_name(value, "torch.Tensor") and value.requires_grad and value.is_leaf
             )
-            self._note(CandidateKind.WEIGHT if trains else CandidateKind.ARRAY, place, value)
+            kind = CandidateKind.WEIGHT if is_weight else CandidateKind.ARRAY
+            self._add_candidate(kind, place, value)
         elif isinstance_by_name(value, *_GENERATORS):
-            if not place.library and not isinstance_by_name(value, "random.SystemRandom"):
-                self._note(CandidateKind.GENERATOR, place, value)
+            # SystemRandom has no state.
+            if not place.is_from_library and not isinstance_by_name(value, "random.SystemRandom"):
+                self._add_candidate(CandidateKind.GENERATOR, place, value)
         else:
-            if not place.library and (
+            if not place.is_from_library and (
                 is_data_source(value)
                 or isinstance_by_name(value, "torch.utils.data.dataloader._BaseDataLoaderIter")
             ):
-                self._note(CandidateKind.DATA, place, value)
-            if id(value) not in self._seen:
-                self._seen.add(id(value))
-                yield from self._contents(place, value)
+                self._add_candidate(CandidateKind.DATA, place, value)
+            if id(value) not in self._entered_ids:
+                self._entered_ids.add(id(value))
+                yield from self._list_contents(place, value)
 
-    def _contents(
+    def _list_contents(
         self, place: CandidateLocation, value: Any
     ) -> Iterator[tuple[CandidateLocation, Any]]:
-        kind = type(value)
-        if issubclass(kind, dict):
-            for key, item in islice(dict.items(value), OF_LONG if len(value) > LONG else None):
+        """Yield the items or attributes of a value that we should visit, with their places."""
+        cls = type(value)
+        if issubclass(cls, dict):
+            for key, item in islice(dict.items(value), _limit_items(value)):
                 keys = (*place.keys, f".{key}") if isinstance(key, str) else place.keys
-                yield (
-                    place._replace(
-                        path=f"{place.path}[{repr(key) if isinstance(key, str | int) else '...'}]",
-                        keys=keys,
-                    ),
-                    item,
-                )
-        elif issubclass(kind, list | tuple | deque):
-            for i, item in enumerate(islice(value, OF_LONG if len(value) > LONG else None)):
-                yield place._replace(path=f"{place.path}[{i}]"), item
-        elif kind is FunctionType:
+                subscript = repr(key) if isinstance(key, str | int) else "..."
+                yield place._replace(path=f"{place.path}[{subscript}]", keys=keys), item
+        elif issubclass(cls, list | tuple | deque):
+            for index, item in enumerate(islice(value, _limit_items(value))):
+                yield place._replace(path=f"{place.path}[{index}]"), item
+        elif cls is FunctionType:
             for file in user_files(value):
                 self._script.read(file)
-        elif hasattr(kind, "__next__") and kind.__module__ in ("builtins", "itertools"):
-            # Such as a generator, which may read a loader.
-            yield from (
-                (place, item)
-                for item in _held_by(value)
-                if is_data_source(item) or hasattr(type(item), "__next__")
-            )
-        elif kind.__module__.startswith("keepstep."):
+        elif hasattr(cls, "__next__") and cls.__module__ in ("builtins", "itertools"):
+            # One of Python's iterators, such as a generator, may read a loader.
+            for item in _list_referents(value):
+                if is_data_source(item) or hasattr(type(item), "__next__"):
+                    yield place, item
+        elif cls.__module__.startswith("keepstep."):
             return
         elif isinstance_by_name(value, *arrays.NNX_CLASSES) or (
-            kind.__module__.startswith("flax.") and "jax" in sys.modules
+            cls.__module__.startswith("flax.") and "jax" in sys.modules
         ):
-            is_opaque = isinstance_by_name(value, "flax.nnx.Object") and not isinstance_by_name(
-                value, "flax.nnx.Pytree"
-            )  # in older versions
-            tree = sys.modules["flax.nnx"].state(value) if is_opaque else value
-            for keys, leaf in sys.modules["jax"].tree.leaves_with_path(tree):
-                inner = place._replace(path=place.path + sys.modules["jax"].tree_util.keystr(keys))
-                self._kept.append(leaf)
-                if arrays.is_array(leaf):
-                    self._note(
-                        CandidateKind.WEIGHT
-                        if isinstance_by_name(value, *arrays.NNX_CLASSES)
-                        else CandidateKind.ARRAY,
-                        inner,
-                        leaf,
-                        value,
-                    )
+            self._visit_flax_object(place, value)
         else:
-            yield from self._object(place, value)
+            yield from self._visit_object(place, value)
 
-    def _object(
+    def _visit_flax_object(self, place: CandidateLocation, value: Any) -> None:
+        """Add the arrays of a Flax object as candidates. Those of an NNX object are weights."""
+        is_nnx = isinstance_by_name(value, *arrays.NNX_CLASSES)
+        kind = CandidateKind.WEIGHT if is_nnx else CandidateKind.ARRAY
+        # In older versions of Flax, an NNX object is no pytree.
+        is_opaque = isinstance_by_name(value, "flax.nnx.Object") and not isinstance_by_name(
+            value, "flax.nnx.Pytree"
+        )
+        tree = sys.modules["flax.nnx"].state(value) if is_opaque else value
+        jax = sys.modules["jax"]
+        for key_path, leaf in jax.tree.leaves_with_path(tree):
+            leaf_place = place._replace(path=place.path + jax.tree_util.keystr(key_path))
+            self._visited.append(leaf)
+            if arrays.is_array(leaf):
+                self._add_candidate(kind, leaf_place, leaf, owner=value)
+
+    def _visit_object(
         self, place: CandidateLocation, value: Any
     ) -> Iterator[tuple[CandidateLocation, Any]]:
-        kind = type(value)
+        """Add an optimizer or another stateful object as a candidate, and yield its attributes."""
+        cls = type(value)
         fields = fields_of(value)
-        names = {base.__name__ for base in kind.__mro__}
-        files = user_files(kind)
-        for file in files:
+        class_names = {base.__name__ for base in cls.__mro__}
+        user_sources = user_files(cls)  # empty for a library's class
+        for file in user_sources:
             self._script.read(file)
-        if names & {"Metric", "_BaseDataLoaderIter"}:
+        if class_names & {"Metric", "_BaseDataLoaderIter"}:
             return
-        # Such as a progress bar around a loader.
-        if place.path in self._script.iterated and not (files or is_data_source(value)):
+        # The training loop may run over a library's wrapper of a loader, such as a progress bar.
+        if place.path in self._script.iterated and not (user_sources or is_data_source(value)):
             yield from ((place, item) for item in fields.values() if is_data_source(item))
-        is_module = isinstance_by_name(value, "torch.nn.Module")
-        if is_module:
-            yield from self._module(place, fields)
-        elif isinstance_by_name(value, "torch.optim.Optimizer") or (
-            hasattr(kind, "apply_gradients") and hasattr(kind, "iterations")
-        ):
-            self._note(CandidateKind.OPTIMIZER, place, value)
+
+        if isinstance_by_name(value, "torch.nn.Module"):
+            yield from self._visit_module(place, fields)
+        elif _is_optimizer(value):
+            self._add_candidate(CandidateKind.OPTIMIZER, place, value)
+            # Follow a wrapped optimizer, the weights, and what the user's subclass has added.
             fields = {
-                key: item
-                for key, item in fields.items()
-                if key in ("optimizer", "optim", "param_groups") or (files and key != "state")
+                name: item
+                for name, item in fields.items()
+                if name in ("optimizer", "optim", "param_groups")
+                or (user_sources and name != "state")
             }
         elif isinstance_by_name(value, "tf_keras.Model"):
-            # Its counters of batches are variables that it does not track.
+            # Leave out the variables that it does not track, such as its counters of batches.
             tracked = sys.modules["tensorflow"].train.TrackableView.children(value)
             fields = {
-                key: item
-                for key, item in fields.items()
-                if key in tracked or not arrays.is_variable(item)
+                name: item
+                for name, item in fields.items()
+                if name in tracked or not arrays.is_variable(item)
             }
         elif is_data_source(value):
-            fields = self._unsaved_of_loader(value, fields)
-        elif "LRScheduler" in names or (
-            hasattr(kind, "state_dict") and not files and not place.library
+            fields = self._enter_loader(value, fields)
+        elif "LRScheduler" in class_names or (
+            hasattr(cls, "state_dict") and not user_sources and not place.is_from_library
         ):
-            self._note(CandidateKind.STATEFUL, place, value)
-        plain = bool(files) or isinstance(value, SimpleNamespace | Namespace)
-        holds_variables = (
-            bool(names & {"Layer", "Module", "Generator", "SeedGenerator"}) and not is_module
-        )
-        if (
-            plain
-            or is_module
-            or holds_variables
-            or is_data_source(value)
-            or hasattr(kind, "state_dict")
-        ):
-            own = is_module or holds_variables or hasattr(kind, "state_dict")
-            for key, item in islice(fields.items(), LONG):
-                if not (
-                    type(item) in _EMPTY
-                    or key in _INTERNAL
-                    or (key.startswith("_") and "hook" in key)
-                    or key.startswith("_self_")
-                ):
-                    path = f"{place.path}.{key}"
-                    holder = place.holder if own and place.variable else path
-                    library = not plain and not is_data_source(value)
-                    yield (
-                        place._replace(
-                            path=path, holder=holder, keys=(f".{key}",), library=library
-                        ),
-                        item,
-                    )
+            self._add_candidate(CandidateKind.STATEFUL, place, value)
+        yield from _locate_fields(place, value, fields, class_names)
 
-    def _unsaved_of_loader(self, loader: Any, fields: dict[str, Any]) -> dict[str, Any]:
-        """Return the dataset, unless the loader saves it.
+    def _enter_loader(self, loader: Any, fields: dict[str, Any]) -> dict[str, Any]:
+        """Return the only field of a loader that the walk follows: its dataset.
 
-        A loader with a position also saves its samplers.
+        A loader with a ``state_dict`` also saves that of its dataset and its samplers, so the walk
+        does not enter those.
         """
         if hasattr(type(loader), "state_dict"):
-            held = [fields.get(name) for name in ("dataset", "sampler", "batch_sampler")]
-            self._seen |= {id(one) for one in held if hasattr(type(one), "state_dict")}
-            self._kept += [
-                *held,
+            members = [fields.get(name) for name in ("dataset", "sampler", "batch_sampler")]
+            self._entered_ids |= {
+                id(member) for member in members if hasattr(type(member), "state_dict")
+            }
+            # These count as reached from the loader, although we do not visit them.
+            self._visited += [
+                *members,
                 fields.get("generator"),
                 *fields_of(fields.get("sampler")).values(),
             ]
         return {"dataset": fields.get("dataset")}
 
-    def _module(
+    def _visit_module(
         self, place: CandidateLocation, fields: dict[str, Any]
     ) -> Iterator[tuple[CandidateLocation, Any]]:
-        for group in _MODULE_FIELDS:
-            for key, item in fields.get(group, {}).items():
-                path = f"{place.path}[{key}]" if key.isdigit() else f"{place.path}.{key}"
-                inner = place._replace(
-                    path=path, keys=(f".{key}",), holder=place.holder if place.variable else path
-                )
-                if group == "_modules":
-                    yield inner._replace(holder=place.holder), item
+        """Add a torch module's parameters and buffers as candidates, and yield its submodules.
+
+        ``fields`` is the module's ``__dict__``.
+        """
+        for registry in _MODULE_FIELDS:
+            for name, item in fields.get(registry, {}).items():
+                path = f"{place.path}[{name}]" if name.isdigit() else f"{place.path}.{name}"
+                item_place = place._replace(path=path, keys=(f".{name}",))
+                if registry == "_modules":
+                    yield item_place, item
                 elif item is not None:
-                    self._kept.append(item)
-                    self._note(
-                        CandidateKind.WEIGHT if group == "_parameters" else CandidateKind.ARRAY,
-                        inner,
-                        item,
+                    if not place.variable:
+                        item_place = item_place._replace(holder=path)
+                    kind = (
+                        CandidateKind.WEIGHT if registry == "_parameters" else CandidateKind.ARRAY
                     )
+                    self._visited.append(item)
+                    self._add_candidate(kind, item_place, item)
+
+
+def _locate_fields(
+    place: CandidateLocation, value: Any, fields: dict[str, Any], class_names: set[str]
+) -> Iterator[tuple[CandidateLocation, Any]]:
+    """Yield the ``fields`` of an object with their places, or nothing if we do not enter it.
+
+    ``class_names`` are those of its class and its bases.
+    """
+    is_from_user = bool(user_files(type(value))) or isinstance(value, SimpleNamespace | Namespace)
+    can_be_part = (
+        isinstance_by_name(value, "torch.nn.Module")
+        or bool(class_names & {"Layer", "Module", "Generator", "SeedGenerator"})
+        or hasattr(type(value), "state_dict")
+    )
+    if not (is_from_user or can_be_part or is_data_source(value)):
+        return
+    is_from_library = not is_from_user and not is_data_source(value)
+    for name, item in islice(fields.items(), LONG_CONTAINER):
+        if type(item) in _STATELESS_TYPES or _is_internal_field(name):
+            continue
+        path = f"{place.path}.{name}"
+        holder = place.holder if can_be_part and place.variable else path
+        keys = (f".{name}",)
+        yield (
+            place._replace(path=path, holder=holder, keys=keys, is_from_library=is_from_library),
+            item,
+        )
+
+
+def _is_internal_field(name: str) -> bool:
+    """Whether an attribute belongs to a framework's bookkeeping, such as a registry of hooks."""
+    is_hook = name.startswith("_") and "hook" in name
+    return name in _INTERNAL_FIELDS or is_hook or name.startswith("_self_")
+
+
+def _is_optimizer(value: Any) -> bool:
+    """Whether the value is an optimizer of PyTorch, or looks like one of Keras."""
+    cls = type(value)
+    return isinstance_by_name(value, "torch.optim.Optimizer") or (
+        hasattr(cls, "apply_gradients") and hasattr(cls, "iterations")
+    )
+
+
+def _limit_items(container: Collection[Any]) -> int | None:
+    """Return how many of its items we visit, or None for all."""
+    return ITEMS_OF_LONG_CONTAINER if len(container) > LONG_CONTAINER else None
 
 
 def fields_of(value: Any) -> dict[str, Any]:
+    """Return a copy of the value's ``__dict__``, or {}, without running any code of the value."""
     try:
         return dict(object.__getattribute__(value, "__dict__"))
     except AttributeError:
@@ -333,7 +382,9 @@ def is_data_source(value: Any) -> bool:
     return isinstance_by_name(value, "torch.utils.data.DataLoader", "keepstep.data.Batches")
 
 
-def _held_by(iterator: Any) -> list[Any]:
-    held = gc.get_referents(iterator)
-    # In Python 3.10, a generator has only its frame.
-    return held + gc.get_referents(*(one for one in held if type(one) is FrameType))
+def _list_referents(iterator: Any) -> list[Any]:
+    """Return the objects that an iterator refers to, such as the variables of a generator."""
+    referents = gc.get_referents(iterator)
+    # In Python 3.10, a generator refers only to its frame.
+    frames = [referent for referent in referents if type(referent) is FrameType]
+    return referents + gc.get_referents(*frames)

@@ -36,7 +36,9 @@ from keepstep.state.elastic import copy_tree, trees_equal
 from keepstep.state.parts import get_part_state
 from keepstep.state.rank_local import RankLocalState
 
-SAMPLES = 128  # unsaved arrays that we read for each part or variable
+# Limits for the number of unsaved arrays that we read.
+MAX_ARRAYS_PER_VARIABLE = 128
+MAX_ARRAYS_IN_PARTS = 1024
 # Attached notes whose numbers could equal a counter by chance.
 _NOT_STATE = ("settings", "prefetching", "interval")
 SnapshotTrees = tuple[dict[str, Any], RankLocalState]  # from FrameworkAdapter.capture
@@ -46,15 +48,17 @@ SnapshotTrees = tuple[dict[str, Any], RankLocalState]  # from FrameworkAdapter.c
 class ObjectMark:
     """What we remember of an object until the next look. It keeps no array alive."""
 
-    owner: Callable[[], Any]
-    value: Any
+    owner: Callable[[], Any]  # returns the candidate's owner, or None if that is gone
+    value: Any  # from ``_sample_object``
     at: float  # seconds of ``monotonic``
 
 
 class StateInspection:
-    """Judges what one walk has found.
+    """Judges the candidates of one walk: have they changed, and does the snapshot hold them?
 
-    ``listed`` has the ids of variables that the adapter saves.
+    ``trees`` is the state in this step's snapshot, if there is one. ``saved_variable_ids`` are
+    those of the objects that the adapter copies. ``in_place`` names the plain parts that a restart
+    fills in place.
     """
 
     def __init__(
@@ -63,20 +67,22 @@ class StateInspection:
         walk: ObjectWalker,
         parts: dict[str, Any],
         trees: SnapshotTrees | None,
-        listed: set[int],
+        saved_variable_ids: set[int],
         in_place: Collection[str],
     ) -> None:
-        self._dropped = script.dropped - {*in_place}
+        # The script ignores what run.restore returns for these, and they are not filled in place.
+        self._ignored_parts = script.dropped - {*in_place}
         self._script = script
         self._walk = walk
         self._parts = parts
-        self._listed = listed
-        self._shared, self._own = trees or ({}, RankLocalState())
+        self._saved_variable_ids = saved_variable_ids
+        self._replicated, self._rank_local = trees or ({}, RankLocalState())
         self._part_ids = {id(part) for part in parts.values()}
         weights = (found.value for found in walk.found if self._is_weight_of_part(found))
-        self._shapes = {tuple(weight.shape) for weight in weights if not _is_lazy(weight)}
+        self._weight_shapes = {tuple(weight.shape) for weight in weights if not _is_lazy(weight)}
 
     def _is_weight_of_part(self, found: StateCandidate) -> bool:
+        """Whether this is a weight inside a part, or an array of a part that is a plain tree."""
         if found.place.variable:
             return False
         return found.kind is CandidateKind.WEIGHT or (
@@ -84,19 +90,21 @@ class StateInspection:
         )
 
     @cached_property
-    def _all(self) -> SavedStateIndex:
-        return self._index(self._parts)
+    def _saved_index(self) -> SavedStateIndex:
+        """The index of the saved state of all parts."""
+        return self._build_index(self._parts)
 
     @cached_property
-    def _handmade(self) -> SavedStateIndex:
-        """The state that the user's code puts together.
+    def _handmade_index(self) -> SavedStateIndex:
+        """The index of the state that the user's code puts together, as in its own ``state_dict``.
 
-        Only it can hold a copy of something that no part reaches.
+        Only such state can hold a copy of an object that no part reaches.
         """
-        return self._index([name for name, part in self._parts.items() if _is_handmade(part)])
+        return self._build_index([name for name, part in self._parts.items() if _is_handmade(part)])
 
     @cached_property
-    def _trained(self) -> set[int]:
+    def _trained_weight_ids(self) -> set[int]:
+        """The ids of the weights that any optimizer of the walk updates."""
         return {
             id(weight)
             for found in self._walk.found
@@ -104,200 +112,232 @@ class StateInspection:
             for weight in _weights_of(found.value)
         }
 
-    def _index(self, names: Iterable[str]) -> SavedStateIndex:
-        # A restart does not change every plain tree in place, so the script must take the restored
-        # one.
-        names = [
+    def _build_index(self, part_names: Iterable[str]) -> SavedStateIndex:
+        """Index what a restart gets back of these parts, and the state that is attached to them."""
+        # Saving a plain tree is useless if the script ignores the restored one.
+        restored_names = [
             name
-            for name in names
-            if not (name in self._dropped and advice.is_tree(self._parts[name]))
+            for name in part_names
+            if not (name in self._ignored_parts and advice.is_tree(self._parts[name]))
         ]
-        rest = [tree for key, tree in self._own.attached.items() if key not in _NOT_STATE]
-        return SavedStateIndex(
-            [
-                *rest,
-                *(states.get(name) for name in names for states in (self._shared, self._own.parts)),
-            ]
-        )
+        trees = [tree for key, tree in self._rank_local.attached.items() if key not in _NOT_STATE]
+        for name in restored_names:
+            trees += [self._replicated.get(name), self._rank_local.parts.get(name)]
+        return SavedStateIndex(trees)
 
     def candidates(self) -> Iterator[StateCandidate]:
         """Yield what may be state and is not obviously saved."""
-        read: Counter[str] = Counter()
+        arrays_by_variable: Counter[str] = Counter()  # all parts share the key ""
         for found in self._walk.found:
             value = found.value
-            place = found.place
-            if id(value) in self._listed or (
-                id(value) in self._part_ids and not advice.is_tree(value)
-            ):
+            if id(value) in self._saved_variable_ids:
                 continue
-            # Reading it would wait for its device.
-            if found.kind is CandidateKind.ARRAY and self._is_in_restored_tree(found):
+            if id(value) in self._part_ids and not advice.is_tree(value):
                 continue
             if found.kind in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
-                if (
-                    _is_lazy(value)
-                    or _is_padding(value)
-                    or not self._may_be_state(found)
-                    or self._all.shares_memory(value)
-                ):
+                if not self._is_worth_reading(found):
                     continue
-                if arrays.is_jax_array(value) and (
-                    id(value) in self._walk.in_parts or place.variable in self._parts
-                ):
-                    continue  # the adapter for JAX reports a part that is never passed to run.step
-                read[place.variable] += 1
-                if read[place.variable] > SAMPLES * (1 if place.variable else 8):
+                variable = found.place.variable
+                limit = MAX_ARRAYS_PER_VARIABLE if variable else MAX_ARRAYS_IN_PARTS
+                arrays_by_variable[variable] += 1
+                if arrays_by_variable[variable] > limit:
                     continue
             yield found
 
+    def _is_worth_reading(self, found: StateCandidate) -> bool:
+        """Whether an array may be unsaved state. Reading its values would wait for its device."""
+        array = found.value
+        if found.kind is CandidateKind.ARRAY and self._is_in_restored_tree(found):
+            return False
+        if _is_lazy(array) or _is_padding(array) or not self._may_be_state(found):
+            return False
+        if self._saved_index.shares_memory(array):
+            return False
+        # The adapter for JAX itself reports a part that is never passed to run.step.
+        is_in_jax_part = arrays.is_jax_array(array) and (
+            id(array) in self._walk.in_parts or found.place.variable in self._parts
+        )
+        return not is_in_jax_part
+
     def _is_in_restored_tree(self, found: StateCandidate) -> bool:
+        """Whether the array lies in a part that is a plain tree, and that the script gets back."""
         name = found.place.holder
         return (
             not found.place.variable
             and name in self._parts
-            and name not in self._dropped
+            and name not in self._ignored_parts
             and advice.is_tree(self._parts[name])
         )
 
     def _may_be_state(self, found: StateCandidate) -> bool:
-        like_weights = not found.place.library and tuple(found.value.shape) in self._shapes
-        if self._is_carried(found):
-            return found.kind is CandidateKind.WEIGHT or like_weights or self._steers(found)
-        return self._script.overwritten.isdisjoint(found.place.keys) and (
-            found.kind is CandidateKind.WEIGHT or like_weights
+        """Whether an array looks like state, by its kind, its shape and the script's use of it."""
+        # An average or a copy of a weight has its shape.
+        has_weight_shape = (
+            not found.place.is_from_library and tuple(found.value.shape) in self._weight_shapes
         )
+        is_like_weight = found.kind is CandidateKind.WEIGHT or has_weight_shape
+        if self._is_carried(found):
+            return is_like_weight or self._steers_training(found)
+        is_overwritten = not self._script.overwritten.isdisjoint(found.place.keys)
+        return is_like_weight and not is_overwritten
 
-    def _steers(self, found: StateCandidate) -> bool:
-        return not self._script.steering.isdisjoint(found.place.keys[-1:])
+    def _steers_training(self, found: StateCandidate) -> bool:
+        """Whether a condition of the script compares the object, or it decays with ``*=``."""
+        innermost_key = found.place.keys[-1:]
+        return not self._script.steering.isdisjoint(innermost_key)
 
     def _is_carried(self, found: StateCandidate) -> bool:
-        keys = {*found.place.keys, found.place.variable}
-        return bool(keys & self._script.carried - self._script.overwritten)
+        """Whether the script computes the object's next value from its last one."""
+        carried = self._script.carried - self._script.overwritten
+        return not carried.isdisjoint((*found.place.keys, found.place.variable))
 
     def is_looped_over(self, found: StateCandidate) -> bool:
         """Whether the training loop is a ``for`` over this data.
 
-        We cannot see the iterator of a running loop.
+        Only the source tells us that, because we cannot see the iterator of a running loop.
         """
+        innermost_key = found.place.keys[-1:]
         return found.kind is CandidateKind.DATA and not self._script.iterated.isdisjoint(
-            found.place.keys[-1:]
+            innermost_key
         )
 
     def changed(
         self, found: StateCandidate, before: ObjectMark, now: ObjectMark, steps: int
     ) -> bool:
-        """Whether training has carried the object on to another value in the last
-        ``steps`` steps.
+        """Whether training has carried the object on to another value.
+
+        ``steps`` is the number of steps between the two marks.
         """
-        script = self._script
-        place = found.place
-        kept = before.owner() is found.owner
         if found.kind is CandidateKind.NUMBER:
-            if (
-                not self._is_carried(found)
-                or before.value == now.value
-                or now.value != now.value
-                or _is_time(now.value, before.at)
-            ):
-                return False
-            counts = (
-                isinstance(now.value, int)
-                and now.value - before.value == steps
-                and script.reset.isdisjoint(place.keys)
-            )
-            # A divisor belongs to a mean.
-            return (counts or self._steers(found)) and script.divisors.isdisjoint(place.keys)
-        if found.kind not in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
-            return (
-                kept
-                and not trees_equal(before.value, now.value)
-                and (
-                    found.kind is not CandidateKind.GENERATOR
-                    or script.overwritten.isdisjoint(place.keys)
-                )
-            )
+            return self._has_number_changed(found, before, now, steps)
+        if found.kind in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
+            return self._has_array_changed(found, before, now)
+        was_replaced = before.owner() is not found.owner
+        if was_replaced or trees_equal(before.value, now.value):
+            return False
+        # A generator that each step seeds again carries nothing.
+        is_overwritten = not self._script.overwritten.isdisjoint(found.place.keys)
+        return not (found.kind is CandidateKind.GENERATOR and is_overwritten)
+
+    def _has_number_changed(
+        self, found: StateCandidate, before: ObjectMark, now: ObjectMark, steps: int
+    ) -> bool:
+        """Whether a number has changed that counts the steps or steers the training."""
+        if not self._is_carried(found) or before.value == now.value:
+            return False
+        is_nan = now.value != now.value
+        if is_nan or _is_timestamp(now.value, since=before.at):
+            return False
+        keys = found.place.keys
+        counts_steps = (
+            isinstance(now.value, int)
+            and now.value - before.value == steps
+            and self._script.reset.isdisjoint(keys)
+        )
+        is_divisor = not self._script.divisors.isdisjoint(keys)  # then it belongs to a mean
+        return (counts_steps or self._steers_training(found)) and not is_divisor
+
+    def _has_array_changed(
+        self, found: StateCandidate, before: ObjectMark, now: ObjectMark
+    ) -> bool:
+        """Whether an array has changed as state does, and not as a scratch buffer."""
         if arrays.is_jax_array(found.value):
+            # It is immutable, so its mark is a reference instead of values.
             differs = before.value() is not found.value
         else:
-            differs = (
-                before.value is not None
-                and now.value is not None
-                and not arrays.samples_equal(before.value, now.value)
-            )
-        if not differs or (found.kind is CandidateKind.WEIGHT and kept):
-            return differs
+            are_readable = before.value is not None and now.value is not None
+            differs = are_readable and not arrays.samples_equal(before.value, now.value)
+        if not differs:
+            return False
+        is_same_object = before.owner() is found.owner
+        if found.kind is CandidateKind.WEIGHT and is_same_object:
+            return True
         if self._is_carried(found):
-            return arrays.local_size(found.value) > 1 or self._steers(found)
+            # As with a number, a scalar counts only if it steers the training.
+            return arrays.local_size(found.value) > 1 or self._steers_training(found)
+        if not is_same_object or arrays.local_size(found.value) <= 1:
+            return False
         # An average of weights moves slowly, but a scratch buffer of the same shape jumps.
-        return (
-            kept
-            and arrays.local_size(found.value) > 1
-            and bool(abs(now.value - before.value).sum() < abs(before.value).sum() / 2)
-        )
+        distance = abs(now.value - before.value).sum()
+        return bool(distance < abs(before.value).sum() / 2)
 
     def is_saved(self, found: StateCandidate, before: ObjectMark | None, now: ObjectMark) -> bool:
-        """Whether a restart gets the object back: from the snapshot, or because the script computes
-        it from ``run.steps``.
+        """Whether a restart gets the object back.
+
+        It comes from the snapshot, or the script computes it from ``run.steps``.
         """
-        script = self._script
         value = found.value
         place = found.place
-        in_part = (
-            id(value) in self._walk.in_parts
-            if found.kind is not CandidateKind.NUMBER
-            else not place.variable
-        )
-        saved = self._all if in_part else self._handmade
-        if found.kind is CandidateKind.OPTIMIZER:
-            if not isinstance_by_name(
-                value, "torch.optim.Optimizer"
-            ):  # all that we read is its count of steps, which a saved one may share
-                saved = self._handmade
-            return all(
-                id(one) in self._listed or self._holds(saved, "", one) for one in _moments_of(value)
-            )
-        if found.kind is not CandidateKind.WEIGHT and script.from_steps & {
-            *place.keys,
-            place.variable,
-        }:
-            return True
-        if in_part and script.loaded & {*place.keys[:1]}:  # an adapter may save it in any form
-            return True
         if found.kind is CandidateKind.NUMBER:
-            return self._handmade.has_number("", value) or (
-                in_part and saved.has_number(place.keys[-1][1:], value)
-            )
+            is_in_part = not place.variable  # equal numbers can share an id
+        else:
+            is_in_part = id(value) in self._walk.in_parts
+        index = self._saved_index if is_in_part else self._handmade_index
+
+        if found.kind is CandidateKind.OPTIMIZER:
+            return self._is_optimizer_saved(value, index)
+        is_from_steps = not self._script.from_steps.isdisjoint((*place.keys, place.variable))
+        if is_from_steps and found.kind is not CandidateKind.WEIGHT:
+            return True
+        # A state_dict of the script mentions this attribute, and may save it in any form.
+        if is_in_part and not self._script.loaded.isdisjoint(place.keys[:1]):
+            return True
+
+        if found.kind is CandidateKind.NUMBER:
+            if self._handmade_index.has_number("", value):
+                return True
+            # The last key is the number's name, after a dot.
+            return is_in_part and index.has_number(place.keys[-1][1:], value)
         if found.kind is CandidateKind.GENERATOR:
             return (
-                _is_global(value)
-                or (in_part and self._has_source())
-                or saved.has_tree(get_part_state(value))
+                _is_global_generator(value)
+                or (is_in_part and self._is_loader_among_parts())
+                or index.has_tree(get_part_state(value))
             )
         if found.kind is CandidateKind.DATA:
             return self._has_position(found)
         if found.kind is CandidateKind.STATEFUL:
             assert before is not None
-            fields = {
-                key: one
-                for key, one in _state_fields(value).items()
-                if not trees_equal(before.value.get(key), now.value[key])
-            }
-            return any(self._holds(saved, key, one) for key, one in fields.items())
-        # A copy of saved weights is made again, but an optimizer would go on from its own stale
-        # ones.
-        may_be_copy = id(value) not in self._trained and (
+            return self._is_changed_field_saved(value, before, now, index)
+        return self._is_array_saved(found)
+
+    def _is_optimizer_saved(self, optimizer: Any, index: SavedStateIndex) -> bool:
+        if not isinstance_by_name(optimizer, "torch.optim.Optimizer"):
+            # We read only its count of steps, and a saved optimizer may have the same count.
+            index = self._handmade_index
+        return all(
+            id(moment) in self._saved_variable_ids or self._is_in_index(index, "", moment)
+            for moment in _moments_of(optimizer)
+        )
+
+    def _is_changed_field_saved(
+        self, stateful: Any, before: ObjectMark, now: ObjectMark, index: SavedStateIndex
+    ) -> bool:
+        """Whether the index holds any field of the object that differs between the two marks."""
+        changed_fields = {
+            name: value
+            for name, value in _read_state_fields(stateful).items()
+            if not trees_equal(before.value.get(name), now.value[name])
+        }
+        return any(self._is_in_index(index, name, value) for name, value in changed_fields.items())
+
+    def _is_array_saved(self, found: StateCandidate) -> bool:
+        """Whether a saved array with the same values can stand in for this one."""
+        # The script makes a copy of saved weights again after a restart. That does not hold for
+        # weights that an optimizer updates: it would go on from its own stale ones.
+        may_be_copy = id(found.value) not in self._trained_weight_ids and (
             found.kind is CandidateKind.WEIGHT or not self._is_carried(found)
         )
-        return (self._all if may_be_copy else self._handmade).has_values(value)
+        index = self._saved_index if may_be_copy else self._handmade_index
+        return index.has_values(found.value)
 
-    def _holds(self, saved: SavedStateIndex, key: str, value: Any) -> bool:
-        return (
-            (self._all.shares_memory(value) or saved.has_values(value))
-            if arrays.is_array(value)
-            else saved.has_number(key, value)
-        )
+    def _is_in_index(self, index: SavedStateIndex, key: str, value: Any) -> bool:
+        """Whether an array or a number is saved. A number must stand under ``key``, if any."""
+        if arrays.is_array(value):
+            return self._saved_index.shares_memory(value) or index.has_values(value)
+        return index.has_number(key, value)
 
-    def _has_source(self) -> bool:
+    def _is_loader_among_parts(self) -> bool:
         return any(
             found.kind is CandidateKind.DATA
             and not found.place.variable
@@ -306,68 +346,76 @@ class StateInspection:
         )
 
     def _has_position(self, found: StateCandidate) -> bool:
-        value = found.value
+        """Whether a restart resumes this loader, or this iterator of a loader, at its position."""
+        data = found.value
         place = found.place
-        fields = fields_of(found.value)
-        if self._walk.in_trainer or self._script.from_restore & {*place.keys, place.variable}:
+        fields = fields_of(data)
+        is_from_restore = not self._script.from_restore.isdisjoint((*place.keys, place.variable))
+        if self._walk.in_trainer or is_from_restore:
             return True
-        if isinstance_by_name(value, "keepstep.data.Batches"):
-            return id(value) in self._walk.in_parts
-        sampler = fields.get("batch_sampler") or fields.get("_index_sampler")
-        inner = (
-            value,
-            sampler,
-            getattr(sampler, "sampler", None),
+        if isinstance_by_name(data, "keepstep.data.Batches"):
+            return id(data) in self._walk.in_parts
+
+        # A loader has the public names, and its iterator the private ones.
+        batch_sampler = fields.get("batch_sampler") or fields.get("_index_sampler")
+        position_holders = (
+            data,
+            batch_sampler,
+            getattr(batch_sampler, "sampler", None),
             fields.get("sampler"),
             fields.get("dataset"),
             fields.get("_dataset"),
         )
-        # Not by the loader's iterator: a thread may begin the next epoch while we look.
-        owned = (
-            getattr(part, "_index_sampler", part) is fields.get("_index_sampler")
-            for part in self._parts.values()
-            if is_data_source(part)
-        )
-        stateful = (
-            id(one) in self._walk.in_parts and hasattr(type(one), "state_dict") for one in inner
-        )
-        return any(stateful) or any(owned) or type(sampler).__module__.startswith("keepstep.")
+        for holder in position_holders:
+            if id(holder) in self._walk.in_parts and hasattr(type(holder), "state_dict"):
+                return True
+        # Is it the iterator of a saved loader? Compare their samplers, because a thread may give
+        # the loader the iterator of the next epoch while we look.
+        for loader in filter(is_data_source, self._parts.values()):
+            if getattr(loader, "_index_sampler", loader) is fields.get("_index_sampler"):
+                return True
+        return type(batch_sampler).__module__.startswith("keepstep.")
 
 
 def mark_object(found: StateCandidate) -> ObjectMark:
-    return ObjectMark(_reference(found.owner), _sample_object(found), time.monotonic())
+    return ObjectMark(_make_reference(found.owner), _sample_object(found), time.monotonic())
 
 
 def _sample_object(found: StateCandidate) -> Any:
     """Return a small value that changes with the object."""
     value = found.value
     if found.kind in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
-        return _reference(value) if arrays.is_jax_array(value) else arrays.sample_values(value)
+        # A JAX array is immutable, so its identity is enough.
+        return _make_reference(value) if arrays.is_jax_array(value) else arrays.sample_values(value)
     if found.kind is CandidateKind.GENERATOR:
         return copy_tree(get_part_state(value))
     if found.kind is CandidateKind.STATEFUL:
         return {
-            key: arrays.sample_values(one) if arrays.is_array(one) else one
-            for key, one in _state_fields(value).items()
+            name: arrays.sample_values(field) if arrays.is_array(field) else field
+            for name, field in _read_state_fields(value).items()
         }
     if found.kind is CandidateKind.OPTIMIZER:
-        return [arrays.sample_values(one) for one in _moments_of(value)[:2]]
+        return [arrays.sample_values(moment) for moment in _moments_of(value)[:2]]
     if found.kind is CandidateKind.DATA:
+        # The count of batches, in the iterator of a DataLoader or in a ``Batches``.
         return fields_of(value).get("_num_yielded", fields_of(value).get("_batch"))
     return value
 
 
-def _is_time(number: float, since: float) -> bool:
-    """Whether a clock has shown this number since that time of ``monotonic``."""
+def _is_timestamp(number: float, since: float) -> bool:
+    """Whether ``time.time`` or ``time.perf_counter`` has recently returned this number.
+
+    ``since`` is the start of that period, in seconds of ``time.monotonic``.
+    """
     return any(
         0 <= now - number <= time.monotonic() - since for now in (time.time(), time.perf_counter())
     )
 
 
-def _state_fields(value: Any) -> dict[str, Any]:
-    """Return the numbers and arrays of a library's object, with the first item for each list.
+def _read_state_fields(value: Any) -> dict[str, Any]:
+    """Return the numbers and arrays among an object's attributes. A list gives its first item.
 
-    Its state_dict might start a collective.
+    We do not call the object's ``state_dict``, because that might start a collective.
     """
     fields = {
         key: item[0] if isinstance(item, list) and item else item
@@ -387,6 +435,7 @@ def _weights_of(optimizer: Any) -> list[Any]:
 
 
 def _moments_of(optimizer: Any) -> list[Any]:
+    """Return the arrays that an optimizer keeps as state. For Keras, only its count of steps."""
     if isinstance_by_name(optimizer, "torch.optim.Optimizer"):
         entries = (entry for entry in optimizer.state.values() if isinstance(entry, dict))
         return [
@@ -405,43 +454,50 @@ def _is_lazy(array: Any) -> bool:
 def _is_padding(array: Any) -> bool:
     """Whether DeepSpeed has given this rank no element of a small parameter.
 
-    Its padding may still change.
+    The rank then holds only padding, which may still change.
     """
-    if (
-        not isinstance_by_name(array, "torch.Tensor")
-        or (group := vars(array).get("ds_process_group")) is None
-    ):
+    if not isinstance_by_name(array, "torch.Tensor"):
         return False
-    return bool(group.rank() * arrays.local_size(array) >= array.ds_numel)
+    group = vars(array).get("ds_process_group")
+    if group is None:
+        return False
+    first_element = group.rank() * arrays.local_size(array)
+    return bool(first_element >= array.ds_numel)
 
 
-def _is_global(generator: Any) -> bool:
-    numpy = sys.modules.get("numpy.random")
+def _is_global_generator(generator: Any) -> bool:
+    """Whether this is the default generator of Python, NumPy, PyTorch or one of its devices."""
+    numpy_random = sys.modules.get("numpy.random")
     torch = sys.modules.get("torch")
-    known = (
-        getattr(random.getstate, "__self__", None),
-        numpy and numpy.rand.__self__,
-        torch and torch.default_generator,
-    )
-    of_devices = (
-        getattr(torch.get_device_module(kind), "default_generators", ())
-        if torch and (kind := accelerator_type())
-        else ()
-    )
-    return any(generator is one for one in (*known, *of_devices))
+    # The functions of these modules are bound methods of their default generator.
+    defaults = [getattr(random.getstate, "__self__", None)]
+    if numpy_random:
+        defaults.append(numpy_random.rand.__self__)
+    if torch:
+        defaults.append(torch.default_generator)
+        accelerator = accelerator_type()
+        if accelerator:
+            defaults += getattr(torch.get_device_module(accelerator), "default_generators", ())
+    return any(generator is default for default in defaults)
 
 
 def _is_handmade(part: Any) -> bool:
-    save = getattr(type(part), "state_dict", None)
-    custom = (getattr(type(part), name, None) for name in ("state_dict", "get_extra_state"))
-    by_user = any(isinstance(method, FunctionType) and user_files(method) for method in custom)
-    is_ours = type(part).__module__.startswith(("keepstep.frameworks", "keepstep.integrations"))
-    return by_user or (save is None and not hasattr(type(part), "variables")) or is_ours
+    """Whether the user's code or ours puts this part's state together, and not a framework."""
+    cls = type(part)
+    methods = (getattr(cls, name, None) for name in ("state_dict", "get_extra_state"))
+    is_saved_by_user = any(
+        isinstance(method, FunctionType) and user_files(method) for method in methods
+    )
+    is_plain = getattr(cls, "state_dict", None) is None and not hasattr(cls, "variables")
+    is_ours = cls.__module__.startswith(("keepstep.frameworks", "keepstep.integrations"))
+    return is_saved_by_user or is_plain or is_ours
 
 
-def _reference(value: Any) -> Callable[[], Any]:
+def _make_reference(value: Any) -> Callable[[], Any]:
+    """Return a weak reference, or a stand-in for one if the value's type allows none."""
     try:
         return weakref.ref(value)
     except TypeError:
-        kept = None if isinstance(value, list | tuple) else value
-        return lambda: kept
+        # A list or a tuple could keep arrays alive.
+        referent = None if isinstance(value, list | tuple) else value
+        return lambda: referent

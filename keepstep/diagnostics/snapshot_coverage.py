@@ -8,7 +8,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Collection, Iterator
 from functools import cached_property
-from itertools import accumulate, islice
+from itertools import accumulate, chain, islice
 from typing import Any
 
 from keepstep.state import arrays
@@ -16,19 +16,20 @@ from keepstep.state.elastic import trees_equal
 from keepstep.state.sequences import NUMBERS, STACKED
 from keepstep.state.tree import PackedArrays, is_torch_tensor
 
-LONGEST = 10_000  # items of one list or dict that we look at
-COMPARED = 2048  # saved arrays that we read in one check
+MAX_ITEMS = 10_000  # items of one list or dict that we look at
+MAX_SAMPLED_ARRAYS = 2048  # saved arrays that we read in one check
+MAX_COMPARED_SCALARS = 64  # saved arrays of one element that we compare with a number
 
 
 class SavedStateIndex:
     """An index of state trees. It refers to live arrays, so drop it before training continues."""
 
     def __init__(self, trees: Collection[Any]) -> None:
-        self._numbers: set[tuple[str, Any]] = set()
+        self._numbers: set[tuple[str, Any]] = set()  # each with its key, and again with ""
         self._arrays: dict[int, Any] = {}  # by id
         self._containers: list[Any] = []
-        self._samples: dict[int, Any] = {}
-        for key, node in (found for tree in trees for found in _nodes("", tree)):
+        self._samples: dict[int, Any] = {}  # by the id of their array
+        for key, node in chain.from_iterable(_walk_nodes("", tree) for tree in trees):
             if arrays.is_number(node):
                 self._numbers |= {(key, node), ("", node)}
             elif isinstance(node, dict | list | tuple):
@@ -37,33 +38,34 @@ class SavedStateIndex:
                 self._arrays[id(node)] = node
 
     @cached_property
-    def _by_size(self) -> dict[int, list[Any]]:
-        found = defaultdict(list)
+    def _arrays_by_size(self) -> dict[int, list[Any]]:
+        by_size = defaultdict(list)
         for array in self._arrays.values():
-            found[arrays.local_size(array)].append(array)
-        return found
+            by_size[arrays.local_size(array)].append(array)
+        return by_size
 
     @cached_property
     def _spans(self) -> list[tuple[str, int, int]]:
-        return sorted(
-            span
-            for span in map(arrays.memory_span, self._arrays.values())
-            if span and span[1] < span[2]
-        )
+        """The (device, start address, end address) of each nonempty saved array, sorted."""
+        spans = filter(None, map(arrays.memory_span, self._arrays.values()))
+        return sorted((device, start, end) for device, start, end in spans if start < end)
 
     @cached_property
-    def _reach(self) -> list[tuple[str, int]]:
+    def _furthest_ends(self) -> list[tuple[str, int]]:
+        """For each of ``_spans``, the largest (device, end address) of it and those before it."""
         return list(accumulate(((device, end) for device, _, end in self._spans), max))
 
     def shares_memory(self, array: Any) -> bool:
+        """Whether the memory of this array overlaps with that of a saved one."""
         if is_torch_tensor(array) and id(arrays.local_shard(array)) in self._arrays:
             return True
         span = arrays.memory_span(array)
         if span is None:
             return False
         device, start, end = span
-        before = bisect_left(self._spans, (device, end, 0))
-        return before > 0 and self._reach[before - 1] > (device, start)
+        # Of the spans that start before this one ends, one must end after this one starts.
+        earlier_spans = bisect_left(self._spans, (device, end, 0))
+        return earlier_spans > 0 and self._furthest_ends[earlier_spans - 1] > (device, start)
 
     def has_values(self, array: Any) -> bool:
         """Whether a saved array has the same values.
@@ -71,48 +73,54 @@ class SavedStateIndex:
         It may be more precise, as master weights are.
         """
         values = arrays.sample_values(array)
-        for other in self._by_size.get(arrays.local_size(array), ()):
-            if id(other) not in self._samples:
-                if len(self._samples) == COMPARED:
+        for saved in self._arrays_by_size.get(arrays.local_size(array), ()):
+            if id(saved) not in self._samples:
+                if len(self._samples) == MAX_SAMPLED_ARRAYS:
                     return True  # no warning without evidence
-                self._samples[id(other)] = arrays.sample_values(other)
-            theirs = self._samples[id(other)]
-            if theirs is not None and is_torch_tensor(array) and array.is_floating_point():
-                theirs = arrays.local_shard(array).new_tensor(theirs, device="cpu").double().numpy()
-            if arrays.samples_equal(values, theirs):
+                self._samples[id(saved)] = arrays.sample_values(saved)
+            saved_values = self._samples[id(saved)]
+            if saved_values is not None and is_torch_tensor(array) and array.is_floating_point():
+                # Round the saved values to the precision of the array.
+                saved_values = (
+                    arrays.local_shard(array)
+                    .new_tensor(saved_values, device="cpu")
+                    .double()
+                    .numpy()
+                )
+            if arrays.samples_equal(values, saved_values):
                 return True
+        # A scalar may be saved as a number.
         return values is not None and values.size == 1 and self.has_number("", values.item())
 
     def has_number(self, key: str, value: Any) -> bool:
-        """Whether the value is saved under that key, or under any if ``key`` is empty."""
-        return (key, value) in self._numbers or (
-            not key
-            and any(
-                arrays.samples_equal(arrays.sample_values(one), [value])
-                for one in self._by_size[1][:64]
-            )
+        """Whether the value is saved under that key, or anywhere if ``key`` is empty."""
+        if (key, value) in self._numbers:
+            return True
+        if key:
+            return False
+        scalars = self._arrays_by_size[1][:MAX_COMPARED_SCALARS]
+        return any(
+            arrays.samples_equal(arrays.sample_values(scalar), [value]) for scalar in scalars
         )
 
     def has_tree(self, tree: Any) -> bool:
-        return any(
-            trees_equal(tree, node)
-            for node in (
-                self._by_size[arrays.local_size(tree)]
-                if arrays.is_array(tree)
-                else self._containers
-            )
-        )
+        """Whether a saved array or container equals ``tree``."""
+        if arrays.is_array(tree):
+            comparable = self._arrays_by_size[arrays.local_size(tree)]
+        else:
+            comparable = self._containers
+        return any(trees_equal(tree, saved) for saved in comparable)
 
 
-def _nodes(key: str, node: Any) -> Iterator[tuple[str, Any]]:
-    """Yield each node with the name under which it stands."""
+def _walk_nodes(key: str, node: Any) -> Iterator[tuple[str, Any]]:
+    """Yield this node and all below it, each with the nearest string key above it."""
     node = node.unpack() if type(node) is PackedArrays else node
     yield key, node
     if isinstance(node, dict):
-        for name, item in islice(node.items(), LONGEST):
-            yield from _nodes(name if isinstance(name, str) else key, item)
-    elif key in (NUMBERS, STACKED):
-        yield from (("", row) for row in node[:LONGEST])
+        for name, item in islice(node.items(), MAX_ITEMS):
+            yield from _walk_nodes(name if isinstance(name, str) else key, item)
+    elif key in (NUMBERS, STACKED):  # a list that was packed into one array
+        yield from (("", row) for row in node[:MAX_ITEMS])
     elif isinstance(node, list | tuple):
-        for item in node[:LONGEST]:
-            yield from _nodes(key, item)
+        for item in node[:MAX_ITEMS]:
+            yield from _walk_nodes(key, item)

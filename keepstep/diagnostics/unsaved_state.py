@@ -21,15 +21,20 @@ from keepstep.diagnostics.script_analysis import ScriptAnalysis
 from keepstep.frameworks.base import FrameworkAdapter
 
 LONGEST_GAP_S = 600.0  # between two looks
-LARGE = 3000  # objects in a walk; with more, we look less often
+LARGE_WALK = 3000  # objects in a walk; with more, we look less often
 EXTRA_LOOKS = 8  # for new optimizers; a script may create one at every step
 MAX_WARNINGS = 8
+# The factors by which the count of steps grows from one look to the next.
+BACKOFF = 2
+LONG_BACKOFF = 16  # after a large walk or an error
 
 
 class UnsavedStateWatch:
-    """Watches one training. ``warn`` takes a key and a text. ``step`` is the restored step.
+    """Watches one training for state that is not saved.
 
-    ``in_place`` names the plain parts that a restart fills in place. It may shrink."""
+    ``warn`` takes a key and a text. ``step`` is the restored step. ``in_place`` names the plain
+    parts that a restart fills in place, and its owner may remove names later.
+    """
 
     def __init__(
         self,
@@ -40,33 +45,38 @@ class UnsavedStateWatch:
     ) -> None:
         self._framework = framework
         self._warn = warn
-        self._start = step
+        self._restored_step = step
         self._in_place = in_place
         # Objects whose attributes a callback of ours saves; None in a plain loop.
         self.owners: list[Any] | None = None
         self._step = step  # the newest finished one
         self._script = ScriptAnalysis()
-        self._marks: dict[str, ObjectMark] = {}
-        self._looked = 0
-        self._looked_at = 0.0
-        self._next = 0
-        self._first = step + (2 if step else 1)  # a restart's first step has no time to lose
-        # With the first step that each trained.
-        self._optimizers: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
-        self._new_optimizer = False
-        self._extra_looks = EXTRA_LOOKS
-        self._warned: set[str] = set()
+        self._marks: dict[str, ObjectMark] = {}  # from the last look, by path
+        self._last_look_step = 0  # 0 before the first look
+        self._last_look_at = 0.0
+        self._next_look_step = 0
+        self._first_look_step = step + (
+            2 if step else 1
+        )  # a restart's first step has no time to lose
+        self._first_step_by_optimizer: weakref.WeakKeyDictionary[Any, int] = (
+            weakref.WeakKeyDictionary()
+        )
+        self._has_new_optimizer = False
+        self._extra_looks_left = EXTRA_LOOKS
+        self._warned_keys: set[str] = set()
 
     def step_finished(self) -> None:
+        """Count the step, and ask for an extra look if a new optimizer has trained."""
         self._step += 1
-        # Its optimizers include those of a loop before this stage.
-        if self._step == self._start + 1:
+        # The optimizers of the first step include those of a loop before this stage.
+        if self._step == self._restored_step + 1:
             return
         for optimizer in self._framework.stepped_optimizers():
-            if optimizer not in self._optimizers:
-                self._optimizers[optimizer] = self._step
-                if self._extra_looks and not self._new_optimizer:
-                    self._new_optimizer, self._extra_looks = True, self._extra_looks - 1
+            if optimizer not in self._first_step_by_optimizer:
+                self._first_step_by_optimizer[optimizer] = self._step
+                if self._extra_looks_left and not self._has_new_optimizer:
+                    self._has_new_optimizer = True
+                    self._extra_looks_left -= 1
 
     def look_if_due(self, step: int, parts: dict[str, Any], trees: SnapshotTrees | None) -> None:
         """Look for unsaved state if a check is due.
@@ -75,11 +85,11 @@ class UnsavedStateWatch:
 
         It never raises.
         """
-        if (
-            step < self._first
-            or step == self._looked
-            or (self._looked and (trees is None or not self._is_due(step)))
-        ):
+        if step < self._first_look_step or step == self._last_look_step:
+            return
+        # The first look needs no snapshot, because it only has to mark the objects.
+        is_first_look = not self._last_look_step
+        if not is_first_look and (trees is None or not self._is_due(step)):
             return
         try:
             self._look(step, parts, trees)
@@ -90,26 +100,25 @@ class UnsavedStateWatch:
                 file=sys.stderr,
                 flush=True,
             )
-            self._next = 16 * step
-            self._new_optimizer = False
-        self._looked = step
-        self._looked_at = time.monotonic()
+            self._next_look_step = LONG_BACKOFF * step
+            self._has_new_optimizer = False
+        self._last_look_step = step
+        self._last_look_at = time.monotonic()
 
     def _is_due(self, step: int) -> bool:
         return (
-            step >= self._next
-            or self._new_optimizer
-            or time.monotonic() - self._looked_at > LONGEST_GAP_S
+            step >= self._next_look_step
+            or self._has_new_optimizer
+            or time.monotonic() - self._last_look_at > LONGEST_GAP_S
         )
 
-    def _variables(self) -> list[tuple[str, Any]]:
+    def _read_variables(self) -> list[tuple[str, Any]]:
         """Return the local and global variables of the user's running code."""
         calls = find_calls()
         for call in calls:
             self._script.read(call.file, [other for other in calls if other.file == call.file])
-        scopes = [call.local_variables or {} for call in calls] + [
-            call.global_variables for call in calls
-        ]
+        scopes = [call.local_variables or {} for call in calls]
+        scopes += [call.global_variables for call in calls]
         unique = {
             (name, id(value)): (name, value)
             for scope in scopes
@@ -119,62 +128,90 @@ class UnsavedStateWatch:
         return list(unique.values())
 
     def _look(self, step: int, parts: dict[str, Any], trees: SnapshotTrees | None) -> None:
-        variables = self._variables()
+        """Mark the objects that may be state, and warn about those that ``trees`` should hold."""
+        walk = self._walk_objects(step, parts)
+        if self._last_look_step:
+            backoff = BACKOFF if len(walk) < LARGE_WALK else LONG_BACKOFF
+            self._next_look_step = self._restored_step + (step - self._restored_step) * backoff
+        else:
+            self._next_look_step = 0  # the second look comes with the next snapshot
+
+        saved_variables = self._framework.saved_variables(parts)
+        saved_ids = {id(variable) for variable in saved_variables}
+        inspection = StateInspection(self._script, walk, parts, trees, saved_ids, self._in_place)
+        earlier_marks = self._marks
+        self._marks = {}
+        lost = []
+        for found in inspection.candidates():
+            before = earlier_marks.get(found.place.path)
+            now = mark_object(found)
+            self._marks[found.place.path] = now
+            if trees is not None and self._is_lost(inspection, found, before, now, step):
+                lost.append(found)
+        if trees is not None:
+            self._has_new_optimizer = False
+
+        for key, text in advice.build_warnings(lost, parts, step):
+            if key not in self._warned_keys and len(self._warned_keys) < MAX_WARNINGS:
+                self._warned_keys.add(key)
+                self._warn(key, text)
+
+    def _walk_objects(self, step: int, parts: dict[str, Any]) -> ObjectWalker:
+        """Walk the parts, the script's variables, and the optimizers that neither leads to."""
+        variables = self._read_variables()
         walk = ObjectWalker(self._script, in_trainer=self.owners is not None)
         walk.parts(parts, self.owners or ())
         walk.variables(variables)
-        seen = {id(found.value) for found in walk.found}
-        hidden = [
-            one
-            for one in self._framework.stepped_optimizers()
-            if id(one) not in seen and self._optimizers.get(one, step) <= self._looked
+        found_ids = {id(found.value) for found in walk.found}
+        # Take only those that already trained at the last look.
+        hidden_optimizers = [
+            optimizer
+            for optimizer in self._framework.stepped_optimizers()
+            if id(optimizer) not in found_ids
+            and self._first_step_by_optimizer.get(optimizer, step) <= self._last_look_step
         ]
-        walk.variables((type(one).__name__, one) for one in hidden)
-        self._next = (
-            self._start + (step - self._start) * (2 if len(walk) < LARGE else 16)
-            if self._looked
-            else 0
-        )
-        listed = self._framework.saved_variables(parts)
-        look = StateInspection(
-            self._script, walk, parts, trees, {id(variable) for variable in listed}, self._in_place
-        )
-        before = self._marks
-        self._marks = {}
-        lost = []
-        for found in look.candidates():
-            self._marks[found.place.path] = now = mark_object(found)
-            if trees is not None and self._is_lost(
-                look, found, before.get(found.place.path), now, step
-            ):
-                lost.append(found)
-        self._new_optimizer &= trees is None
-        for key, text in advice.build_warnings(lost, parts, step):
-            if key not in self._warned and len(self._warned) < MAX_WARNINGS:
-                self._warned.add(key)
-                self._warn(key, text)
+        walk.variables((type(optimizer).__name__, optimizer) for optimizer in hidden_optimizers)
+        return walk
 
     def _is_lost(
         self,
-        look: StateInspection,
+        inspection: StateInspection,
         found: StateCandidate,
         before: ObjectMark | None,
         now: ObjectMark,
         step: int,
     ) -> bool:
-        # We saw it train.
-        if found.kind is CandidateKind.OPTIMIZER and found.value in self._optimizers:
-            place = found.place
-            is_new = before is None or before.owner() is not found.value
-            # A method may create one at each step.
-            is_attribute = place.path != place.variable and not place.library
-            if (is_new and is_attribute) or not self._script.overwritten.isdisjoint(place.keys):
-                return False
-            # One without state is lost only if a restart would come up with the one that it
-            # replaced.
-            late = is_new and self._optimizers[found.value] > max(self._looked, self._start + 2)
-            return (late and bool(found.place.variable)) or not look.is_saved(found, before, now)
-        changed = look.is_looped_over(found) or (
-            before is not None and look.changed(found, before, now, step - self._looked)
+        """Whether training changes the object, and a restart would not get it back.
+
+        ``before`` is None if the last look found nothing at its path.
+        """
+        if found.kind is CandidateKind.OPTIMIZER and found.value in self._first_step_by_optimizer:
+            return self._is_optimizer_lost(inspection, found, before, now)
+        steps_since_look = step - self._last_look_step
+        has_changed = inspection.is_looped_over(found) or (
+            before is not None and inspection.changed(found, before, now, steps_since_look)
         )
-        return changed and not look.is_saved(found, before, now)
+        return has_changed and not inspection.is_saved(found, before, now)
+
+    def _is_optimizer_lost(
+        self,
+        inspection: StateInspection,
+        found: StateCandidate,
+        before: ObjectMark | None,
+        now: ObjectMark,
+    ) -> bool:
+        """Whether a restart would not get back an optimizer that we have seen train."""
+        place = found.place
+        is_new = before is None or before.owner() is not found.value
+        is_attribute = place.path != place.variable and not place.is_from_library
+        # A method, or the loop itself, may create an optimizer at each step.
+        if (is_new and is_attribute) or not self._script.overwritten.isdisjoint(place.keys):
+            return False
+        # If the script has switched to this optimizer late, a restart would come up with the one
+        # that it replaced. Then it is lost even if it has no state.
+        first_watched_step = self._restored_step + 2
+        first_step = self._first_step_by_optimizer[found.value]
+        began_late = is_new and first_step > max(self._last_look_step, first_watched_step)
+        if began_late and place.variable:
+            return True
+        return not inspection.is_saved(found, before, now)

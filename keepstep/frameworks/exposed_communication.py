@@ -41,19 +41,19 @@ class TraceEvent(NamedTuple):
 
 
 def exposed_share(events: Iterable[TraceEvent]) -> float | None:
-    """Return the share of the marked steps, as the mean over the devices that run collectives.
+    """Return the fraction of the marked steps' time in which a device only communicates.
 
-    None if the steps show none.
+    It is the mean over the devices that run collectives. Return None if the steps show none.
     """
     steps: list[TraceSpan] = []
-    devices: dict[str, list[TraceEvent]] = defaultdict(list)
+    operations_by_device: dict[str, list[TraceEvent]] = defaultdict(list)
     for event in events:
         if event.name == STEP_MARK:
             steps.append((event.start, event.end))
         else:
-            devices[event.device].append(event)
-    exposed = []
-    for operations in devices.values():
+            operations_by_device[event.device].append(event)
+    exposed_times_ns = []
+    for operations in operations_by_device.values():
         collectives = _clip_to_steps(
             steps, [each for each in operations if _COLLECTIVE.search(each.name)]
         )
@@ -62,32 +62,39 @@ def exposed_share(events: Iterable[TraceEvent]) -> float | None:
             [each for each in _keep_innermost(operations) if not _COLLECTIVE.search(each.name)],
         )
         if collectives:
-            exposed.append(_covered_time(collectives + computing) - _covered_time(computing))
-    return fmean(exposed) / _covered_time(steps) if exposed else None
+            exposed_times_ns.append(
+                _covered_time(collectives + computing) - _covered_time(computing)
+            )
+    return fmean(exposed_times_ns) / _covered_time(steps) if exposed_times_ns else None
 
 
 def _keep_innermost(operations: Sequence[TraceEvent]) -> list[TraceEvent]:
-    """Leave out loops and calls. They last as long as the collectives inside them."""
+    """Leave out the operations that contain others, such as loops and calls.
+
+    They last as long as the collectives inside them, and would count as computing.
+    """
     ordered = sorted(operations, key=lambda each: (each.lane, each.start, -each.end))
-    return [
-        each
-        for each, following in pairwise(ordered)
-        if each.lane != following.lane or following.end > each.end
-    ] + ordered[-1:]
+    innermost = []
+    for operation, following in pairwise(ordered):
+        contains_following = operation.lane == following.lane and following.end <= operation.end
+        if not contains_following:
+            innermost.append(operation)
+    return innermost + ordered[-1:]
 
 
 def _clip_to_steps(steps: Sequence[TraceSpan], operations: Sequence[TraceEvent]) -> list[TraceSpan]:
-    cut = (
+    """Return the parts of the operations' time spans that lie inside a step."""
+    overlaps = (
         (max(start, each.start), min(end, each.end)) for start, end in steps for each in operations
     )
-    return [(start, end) for start, end in cut if start < end]
+    return [(start, end) for start, end in overlaps if start < end]
 
 
 def _covered_time(spans: Sequence[TraceSpan]) -> float:
     """Return the time that at least one span covers."""
     total = 0.0
-    reached = float("-inf")
+    covered_until = float("-inf")
     for start, end in sorted(spans):
-        total += max(0.0, end - max(start, reached))
-        reached = max(reached, end)
+        total += max(0.0, end - max(start, covered_until))
+        covered_until = max(covered_until, end)
     return total

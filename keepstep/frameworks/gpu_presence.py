@@ -29,7 +29,7 @@ _NO_DRIVER = (
     "The rank finds no GPU driver. Set resources.gpus_per_node to 0, or use a node with GPUs. "
     "On a machine without GPUs, `keepstep up --gpus-per-node` only pretends to have them"
 )
-_UNSUITED = (
+_WRONG_BUILD = (
     "Install a GPU build of {framework} that suits the node's driver, "
     "or set resources.gpus_per_node to 0"
 )
@@ -75,34 +75,36 @@ def _visibility_variables(env: Mapping[str, str]) -> dict[str, str]:
 def require_gpus(
     framework: str, seen: int, reason: Callable[[], str] = str, shares: int = 1
 ) -> None:
-    """Raise GpusMissing if the framework sees too few GPUs.
+    """Raise GpusMissing if the framework sees too few GPUs, unless the user wants that.
 
-    ``reason``: its own words for that. ``shares``: it takes 1/shares of them.
+    ``seen`` is the number of GPUs that it sees. ``reason`` returns its own explanation. It is
+    expected to see only one of ``shares`` equal shares of the job's GPUs on this node.
     """
-    given = read_gpu_assignment()
-    if given is None or seen >= max(1, given.gpus // shares):
+    assignment = read_gpu_assignment()
+    if assignment is None or seen >= max(1, assignment.gpus // shares):
         return
-    chosen = {
+    overridden = {
         name: value
         for name, value in _visibility_variables(os.environ).items()
-        if value != given.visible.get(name)
+        if value != assignment.visible.get(name)
     }
-    # The user wants fewer GPUs, or none.
-    if chosen and (seen or any(value.strip() in ("", "-1") for value in chosen.values())):
-        return
-    sees = f"{framework} sees {seen} GPUs, but resources.gpus_per_node is {given.gpus}"
+    hides_all_gpus = any(value.strip() in ("", "-1") for value in overridden.values())
+    if overridden and (seen or hides_all_gpus):
+        return  # the user wants fewer GPUs, or none
+    mismatch = f"{framework} sees {seen} GPUs, but resources.gpus_per_node is {assignment.gpus}"
     problem = find_node_problem()
     if problem:
-        raise GpusMissing(f"{problem}. {sees}")
-    # It leaves some out, or only loads data for another framework.
+        raise GpusMissing(f"{problem}. {mismatch}")
+    # The node is fine. The framework may leave some GPUs out, or only load data for another one.
     if seen or not _trains_with(framework):
         return
-    remedy = _UNSUITED.format(framework=framework) if _ask_drivers() else _NO_DRIVER
-    if chosen:
+    remedy = _WRONG_BUILD.format(framework=framework) if _ask_drivers() else _NO_DRIVER
+    if overridden:
         remedy = (
-            f"Check {', '.join(chosen)}, which your job changes from {given.visible} to {chosen}"
+            f"Check {', '.join(overridden)}, "
+            f"which your job changes from {assignment.visible} to {overridden}"
         )
-    raise GpusMissing(f"{sees}. {remedy}\n{reason()}".strip())
+    raise GpusMissing(f"{mismatch}. {remedy}\n{reason()}".strip())
 
 
 def _trains_with(title: str) -> bool:
@@ -116,44 +118,51 @@ def _trains_with(title: str) -> bool:
 
 def find_node_problem() -> str:
     """Return why the node does not provide the rank's GPUs. Empty if it does, or has no driver."""
-    given = read_gpu_assignment()
-    if given is None or not (answers := _ask_drivers()):
+    assignment = read_gpu_assignment()
+    if assignment is None:
+        return ""
+    answers = _ask_drivers()
+    if not answers:
         return ""
     counts = [int(answer) for answer in answers if answer.isdecimal()]
     if counts:
-        return (
-            f"{NODE_LACKS_GPUS}: it finds only {max(counts)} of {given.gpus} GPUs"
-            if max(counts) < given.gpus
-            else ""
-        )
-    found = find_fault(f"CUDA {answers[0]}")
-    # Its own libraries.
-    of_the_job = (
-        found is not None and found.fault is GpuFault.USER and not answers[0].startswith(NO_DEVICE)
-    )
-    return "" if of_the_job else f"{NODE_LACKS_GPUS} with {answers[0]}"
+        if max(counts) >= assignment.gpus:
+            return ""
+        return f"{NODE_LACKS_GPUS}: it finds only {max(counts)} of {assignment.gpus} GPUs"
+    driver_error = answers[0]
+    match = find_fault(f"CUDA {driver_error}")
+    is_user_error = match is not None and match.fault is GpuFault.USER
+    # The job's own libraries cause such an error. But here, "no device" is the node's fault.
+    if is_user_error and not driver_error.startswith(NO_DEVICE):
+        return ""
+    return f"{NODE_LACKS_GPUS} with {driver_error}"
 
 
 @cache
 def _ask_drivers() -> list[str]:
-    given = read_gpu_assignment()
-    assert given is not None
-    env = {
-        name: value for name, value in os.environ.items() if name not in VISIBILITY
-    } | given.visible
-    return [answer for vendor in VENDORS if (answer := _ask(vendor, env))]
+    """Return the answer of each installed GPU driver: a number of GPUs, or an error text.
+
+    They see the GPUs as the agent has assigned them, whatever the job has changed since.
+    """
+    assignment = read_gpu_assignment()
+    assert assignment is not None
+    env = {name: value for name, value in os.environ.items() if name not in VISIBILITY}
+    env.update(assignment.visible)
+    return [answer for vendor in VENDORS if (answer := _ask_driver(vendor, env))]
 
 
-def _ask(vendor: GpuVendor, env: dict[str, str]) -> str:
+def _ask_driver(vendor: GpuVendor, env: dict[str, str]) -> str:
+    """Run ``driver_probe`` in a new process, and return its output. Empty without that driver."""
     library, *functions = vendor.driver
+    # A framework may bring its own copy of the library, so prefer the one that we have loaded.
     loaded = re.search(
         rf"/\S*/{re.escape(library)}\S*$",
         Path("/proc/self/maps").read_text(errors="replace"),
         re.MULTILINE,
     )
     program = Path(__file__).parents[1] / "accelerators" / "driver_probe.py"
-    # A framework may bring its own.
-    command = [sys.executable, "-IS", str(program), loaded[0] if loaded else library, *functions]
+    library_path = loaded.group() if loaded else library
+    command = [sys.executable, "-IS", str(program), library_path, *functions]
     try:
         return subprocess.run(
             command, env=env, capture_output=True, text=True, timeout=DRIVER_S, check=False

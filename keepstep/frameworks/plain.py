@@ -54,11 +54,9 @@ class PlainAdapter(FrameworkAdapter):
         restored = {}
         for name, part in parts.items():
             state = own.parts[name]
-            restored[name] = restore_part(
-                part,
-                fill_in_place(state, part, own.replaced.get(name, ())) if is_tree(part) else state,
-                self.from_node,
-            )
+            if is_tree(part):
+                state = fill_in_place(state, part, own.replaced.get(name, ()))
+            restored[name] = restore_part(part, state, self.from_node)
         set_random_state(own.random)
         return restored
 
@@ -76,8 +74,12 @@ def refuse_unsupported_part(name: str, part: Any) -> None:
     """
     if any(kind.__module__.startswith("keras.") for kind in type(part).__mro__):
         refuse_keras_backend(f"restore: {name}")
-    data = sys.modules.get("torch.utils.data")
-    if data is not None and isinstance(part, data.DataLoader) and not hasattr(part, "state_dict"):
+    torch_data = sys.modules.get("torch.utils.data")
+    if (
+        torch_data is not None
+        and isinstance(part, torch_data.DataLoader)
+        and not hasattr(part, "state_dict")
+    ):
         raise StateError(
             f"restore: {name} is a torch DataLoader, whose position cannot be saved. "
             "Use data = keepstep.data.Batches(len(dataset), "

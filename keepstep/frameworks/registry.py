@@ -112,22 +112,20 @@ _MEASURE_IN_TRIAL = (
 def tf_config_variables(
     peers: Sequence[str], rank: int, roles: Sequence[str] = ()
 ) -> dict[str, str]:
+    """Return TF_CONFIG for one rank. ``peers`` and ``roles`` have an item for each rank."""
     roles = roles or ["worker"] * len(peers)
     cluster = {
         name: [peer for peer, role in zip(peers, roles, strict=True) if role == name]
         for name in dict.fromkeys(roles)
     }
-    return {
-        "TF_CONFIG": json.dumps(
-            {
-                "cluster": cluster,
-                "task": {"type": roles[rank], "index": roles[:rank].count(roles[rank])},
-            }
-        )
-    }
+    own_role = roles[rank]
+    index_in_role = roles[:rank].count(own_role)
+    config = {"cluster": cluster, "task": {"type": own_role, "index": index_in_role}}
+    return {"TF_CONFIG": json.dumps(config)}
 
 
 def jax_variables(peers: Sequence[str], rank: int, roles: Sequence[str]) -> dict[str, str]:
+    """Return the variables with which a rank of JAX finds the coordinator, which is in rank 0."""
     return {
         "JAX_COORDINATOR_ADDRESS": peers[0],
         "JAX_NUM_PROCESSES": str(len(peers)),
@@ -340,7 +338,10 @@ def find_strategy(framework: str, name: str | None) -> StrategySpec:
 
 def sharing_caveat(framework: str, ranks: int, gpus: int) -> str:
     """Return a warning if the ranks of a node must share GPUs, else an empty string."""
-    if not (0 < gpus < ranks and (advice := FRAMEWORKS[framework].shared_gpus)):
+    if not 0 < gpus < ranks:
+        return ""
+    advice = FRAMEWORKS[framework].shared_gpus
+    if not advice:
         return ""
     return (
         f"resources.processes_per_node = {ranks} is more than gpus_per_node = {gpus}, "
@@ -353,16 +354,17 @@ def load_adapter_class(name: str | None, strategy: str | None) -> type[Framework
 
     Raises ValueError for another name.
     """
-    known = {framework: row for framework, row in FRAMEWORKS.items() if row.adapter is not None}
+    frameworks = {
+        framework: row for framework, row in FRAMEWORKS.items() if row.adapter is not None
+    }
     if name in (None, "plain"):
-        name = next(
-            (framework for framework, row in known.items() if row.module in sys.modules), "plain"
-        )
-    if name not in known:
-        raise ValueError(f"framework: {name!r} is not known; use {format_choices(known)}")
-    chosen = find_strategy(name, strategy)
-    module, _, kind = str(chosen.adapter or known[name].adapter).partition(":")
-    adapter: type[FrameworkAdapter] = getattr(import_module(module), kind)
+        imported = [framework for framework, row in frameworks.items() if row.module in sys.modules]
+        name = imported[0] if imported else "plain"
+    if name not in frameworks:
+        raise ValueError(f"framework: {name!r} is not known; use {format_choices(frameworks)}")
+    strategy_spec = find_strategy(name, strategy)
+    module, _, class_name = str(strategy_spec.adapter or frameworks[name].adapter).partition(":")
+    adapter: type[FrameworkAdapter] = getattr(import_module(module), class_name)
     return adapter
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from types import ModuleType
 from typing import Any
 
 from keepstep.patches.pytorch import FP32_STUDY
@@ -31,7 +32,9 @@ class Trial(TrialConfig):
     """The ``TrialConfig`` in a group's spec. Older releases unpickle it by this path and name."""
 
 
-def _force_torch_fp32(torch: Any) -> None:
+def _force_torch_fp32(torch: ModuleType) -> None:
+    """Turn autocast off again whenever the script enters it."""
+
     def enter_disabled(enter: Any, autocast: Any) -> Any:
         entered = enter(autocast)
         if torch.is_autocast_enabled(autocast.device):
@@ -40,11 +43,12 @@ def _force_torch_fp32(torch: Any) -> None:
         return entered
 
     FP32_STUDY.check(torch=torch)
-    # Not __init__, because decorators exist already.
+    # Wrap __enter__ and not __init__, because the script's decorators exist already.
     FP32_STUDY.wrap(torch.autocast, __enter__=enter_disabled)
 
 
-def _force_keras_fp32(keras: Any) -> None:
+def _force_keras_fp32(keras: ModuleType) -> None:
+    """Make each float16 or bfloat16 policy of Keras a float32 one."""
     policies = keras.mixed_precision
 
     def create_as_fp32(create: Any, policy: Any, name: Any = None) -> None:
@@ -57,7 +61,7 @@ def _force_keras_fp32(keras: Any) -> None:
     policies.set_global_policy(policies.global_policy().name)  # the script may have set it already
 
 
-def _dropout_in_fp32(tf: Any) -> None:
+def _force_fp32_dropout(tf: ModuleType) -> None:
     """Give both runs the same dropout masks.
 
     TensorFlow's random numbers depend on their data type.
@@ -106,19 +110,19 @@ def prepare_comparison(trial: TrialConfig, may_seed: bool) -> None:
         if trial.fp32 and name in sys.modules:
             force_fp32(sys.modules[name])
     if "tensorflow" in sys.modules:
-        _dropout_in_fp32(sys.modules["tensorflow"])
+        _force_fp32_dropout(sys.modules["tensorflow"])
 
 
 def find_fp32_problem(parts: Mapping[str, Any]) -> str | None:
     """Return why an fp32 trial is no reference for the other run, or None. Call it after a step."""
     for name, part in parts.items():
-        half = [dtype for dtype in _data_types(part) if dtype.endswith("float16")]
-        if half:
-            return STILL_HALF.format(name=name, dtype=half[0])
+        half_dtypes = [dtype for dtype in _list_data_types(part) if dtype.endswith("float16")]
+        if half_dtypes:
+            return STILL_HALF.format(name=name, dtype=half_dtypes[0])
     return None if switches else UNCHANGED
 
 
-def _data_types(part: Any) -> list[str]:
+def _list_data_types(part: Any) -> list[str]:
     if "torch" in sys.modules and isinstance(part, sys.modules["torch"].nn.Module):
         return [str(parameter.dtype) for parameter in part.parameters()]
     if hasattr(type(part), "_flatten_layers"):  # Keras

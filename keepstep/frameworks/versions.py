@@ -45,7 +45,7 @@ UNTESTED = (
 
 
 def find_untested_libraries() -> Iterator[str]:
-    """Yield a warning for each library that the script has imported in another version.
+    """Yield a warning for each library that the script uses in a version outside of SUPPORTED.
 
     It imports none itself.
     """
@@ -53,19 +53,22 @@ def find_untested_libraries() -> Iterator[str]:
         library = _ALIASES.get(module, module)
         if _CALLBACKS.get(library, module) not in sys.modules:
             continue
-        # Others import it unasked.
-        if (
-            library == "deepspeed"
-            and not getattr(sys.modules.get("deepspeed.comm"), "is_initialized", bool)()
-        ):
+        # Other libraries import DeepSpeed unasked, so it counts only once it is initialized.
+        if library == "deepspeed" and not _is_deepspeed_initialized():
+            continue
+        version = getattr(sys.modules.get(module), "__version__", None)
+        if version is None:
             continue
         oldest, newest = SUPPORTED[library]
-        version = getattr(sys.modules.get(module), "__version__", None)
-        if version is not None and not _parse_minor(oldest) <= _parse_minor(
-            str(version)
-        ) <= _parse_minor(newest):
+        if not _parse_minor(oldest) <= _parse_minor(str(version)) <= _parse_minor(newest):
             yield UNTESTED.format(module=module, version=version, oldest=oldest, newest=newest)
 
 
+def _is_deepspeed_initialized() -> bool:
+    is_initialized = getattr(sys.modules.get("deepspeed.comm"), "is_initialized", None)
+    return bool(is_initialized and is_initialized())
+
+
 def _parse_minor(version: str) -> list[int]:
+    """Return [major, minor] of a version such as "2.13.0+cpu"."""
     return [int(number) for number in re.findall(r"\d+", version)[:2]]

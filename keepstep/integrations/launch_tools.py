@@ -19,7 +19,7 @@ import socket
 import sys
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.command.translation import BadCommand, LaunchCommand, parse_launch
 from keepstep.frameworks.gpu_presence import read_gpu_assignment
@@ -27,6 +27,13 @@ from keepstep.integrations.nested_launch import exclusive_launch, kill_rank, run
 from keepstep.patches.launch_tools import ACCELERATE_LAUNCH, DEEPSPEED_LAUNCH, OWN_STORE, TORCHRUN
 from keepstep.protocol.rank_config import LAUNCH_VARIABLE, TORCHRUN_VARIABLE, read_environment
 from keepstep.rank.claim import refuse_launcher
+
+if TYPE_CHECKING:
+    from argparse import Namespace
+    from types import ModuleType
+
+    from torch.distributed import Store
+    from torch.distributed.launcher.api import LaunchConfig
 
 _USES_OUR_STORE = "TORCHELASTIC_USE_AGENT_STORE"
 _NO_LOG_FILES = (
@@ -36,7 +43,7 @@ _NO_LOG_FILES = (
 _SAME_FAILURE_S = 5  # torchrun itself sends SIGKILL 30 s after the first failure
 
 
-def hook_torchrun(api: Any) -> None:
+def hook_torchrun(api: ModuleType) -> None:
     """Hook the function with which torchrun starts its processes.
 
     On GPUs, `accelerate launch` ends up here too.
@@ -46,19 +53,19 @@ def hook_torchrun(api: Any) -> None:
         TORCHRUN.wrap(api, launch_agent=partial(_launch_agent, api))
 
 
-def hook_accelerate(launch: Any) -> None:
+def hook_accelerate(launch: ModuleType) -> None:
     if TORCHRUN_VARIABLE in os.environ:
         ACCELERATE_LAUNCH.check(launch=launch)
         ACCELERATE_LAUNCH.wrap(launch, simple_launcher=partial(_launch_one_process, launch))
 
 
-def hook_deepspeed(runner: Any) -> None:
+def hook_deepspeed(runner: ModuleType) -> None:
     if TORCHRUN_VARIABLE in os.environ:
         DEEPSPEED_LAUNCH.check(runner=runner)
         DEEPSPEED_LAUNCH.wrap(runner, main=_launch_deepspeed)
 
 
-def hook_rendezvous(rendezvous: Any) -> None:
+def hook_rendezvous(rendezvous: ModuleType) -> None:
     if TORCHRUN_VARIABLE in os.environ:
         OWN_STORE.check(rendezvous=rendezvous)
         OWN_STORE.wrap(rendezvous, _create_c10d_store=partial(_create_store, _job_variables()))
@@ -95,9 +102,9 @@ def _check_size(launch: LaunchCommand) -> None:
     After the job has shrunk, its full size counts too.
     """
     config = read_environment()
-    given = read_gpu_assignment()
+    assignment = read_gpu_assignment()
     per_node = config.place.local_world_size
-    gpus = given.gpus if given else 0
+    gpus = assignment.gpus if assignment else 0
     try:
         launch.check(config.place.world_size // per_node, per_node, gpus)
     except BadCommand:
@@ -121,6 +128,7 @@ def _match_ranks(parse: Callable[[], LaunchCommand | None]) -> LaunchCommand | N
 
 
 def _require_single_rank(problem: BadCommand) -> None:
+    """Refuse the tool because of ``problem``, unless this rank is the only one on its node."""
     config = read_environment()
     if config.place.local_world_size > 1:
         refuse_launcher(
@@ -131,13 +139,17 @@ def _require_single_rank(problem: BadCommand) -> None:
 
 
 def _launch_agent(
-    api: Any,
+    api: ModuleType,
     original: Callable[..., Any],
-    config: Any,
+    config: LaunchConfig,
     entrypoint: Any,
     args: list[Any],
     **options: Any,
 ) -> Any:
+    """Stand in for torchrun's ``launch_agent``, and return the results by rank, as it does.
+
+    If torchrun asks for the job's ranks, run only the process of this rank.
+    """
     nodes = (
         config.max_nodes
         if config.min_nodes == config.max_nodes
@@ -159,11 +171,14 @@ def _launch_agent(
     return {rank: None}
 
 
-def _launch_all(api: Any, config: Any, launch: Callable[[], Any]) -> Any:
-    """Let torchrun start its own processes."""
+def _launch_all(api: ModuleType, config: LaunchConfig, launch: Callable[[], Any]) -> Any:
+    """Let torchrun start its own processes.
+
+    If the first of them to fail got SIGKILL, pass that on to the whole rank.
+    """
     job = _job_variables()
     host, _, port = config.rdzv_endpoint.rpartition(":")
-    # Our store listens there.
+    # Our store listens on the job's port, so torchrun's rendezvous needs another one.
     if _USES_OUR_STORE in job and port == job["MASTER_PORT"] and config.max_nodes == 1:
         config.rdzv_endpoint = f"{host}:{_find_free_port()}"
     config.max_restarts = 0  # only after our restart does a trainer look for its checkpoints
@@ -171,16 +186,18 @@ def _launch_all(api: Any, config: Any, launch: Callable[[], Any]) -> Any:
         return launch()
     except api.ChildFailedError as error:
         failures = error.failures.values()
-        latest = min(failure.timestamp for failure in failures) + _SAME_FAILURE_S
+        same_failure_until = min(failure.timestamp for failure in failures) + _SAME_FAILURE_S
         if any(
-            failure.exitcode == -signal.SIGKILL and failure.timestamp <= latest
+            failure.exitcode == -signal.SIGKILL and failure.timestamp <= same_failure_until
             for failure in failures
         ):
             kill_rank()
         raise
 
 
-def _launch_one_process(launch: Any, original: Callable[[Any], None], args: Any) -> None:
+def _launch_one_process(
+    launch: ModuleType, original: Callable[[Any], None], args: Namespace
+) -> None:
     """Run what accelerate starts without GPUs, or with a single one.
 
     Its variables would make each rank train alone.
@@ -194,12 +211,14 @@ def _launch_one_process(launch: Any, original: Callable[[Any], None], args: Any)
     command, env = launch.prepare_simple_launcher_cmd_env(args)
     if read_environment().place.world_size > 1:
         env |= _job_variables()
-        env |= {name: os.environ[name] for name in ("ACCELERATE_USE_CPU",) if name in os.environ}
+        if "ACCELERATE_USE_CPU" in os.environ:
+            env["ACCELERATE_USE_CPU"] = os.environ["ACCELERATE_USE_CPU"]
         env.pop("KMP_AFFINITY", None)  # it would bind all ranks to the same cores
     run_rank_process(command, env)
 
 
 def _launch_deepspeed(original: Callable[[Any], None], args: list[str] | None = None) -> None:
+    """Stand in for the `deepspeed` command. If it asks for the job's ranks, run only this one."""
     launch = _match_ranks(
         partial(parse_launch, "pytorch", ["deepspeed", *(sys.argv[1:] if args is None else args)])
     )
@@ -215,28 +234,33 @@ def _launch_deepspeed(original: Callable[[Any], None], args: list[str] | None = 
 
 def _create_store(
     job: dict[str, str],
-    original: Callable[..., Any],
+    original: Callable[..., Store],
     hostname: str,
     port: int,
     *args: Any,
     **options: Any,
-) -> Any:
-    """Connect to the store at a port, or open it."""
+) -> Store:
+    """Wrap PyTorch's function that connects to the store at a port, or opens it.
+
+    ``job`` has torchrun's variables as KeepStep set them for this rank.
+    """
     from torch.distributed import PrefixStore
 
-    is_ours = str(port) == job["MASTER_PORT"]
+    is_our_port = str(port) == job["MASTER_PORT"]
     if (
-        not is_ours
+        not is_our_port
         and os.environ.get("TORCHELASTIC_RUN_ID") == job["TORCHELASTIC_RUN_ID"]
         and _USES_OUR_STORE in os.environ
     ):
-        before = os.environ.pop(_USES_OUR_STORE)
+        old_value = os.environ.pop(_USES_OUR_STORE)
         # The script has chosen the port, as it does for mp.spawn, so no store listens there yet.
         try:
             return original(hostname, port, *args, **options)
         finally:
-            os.environ[_USES_OUR_STORE] = before
+            os.environ[_USES_OUR_STORE] = old_value
     store = original(hostname, port, *args, **options)
-    launch = os.environ.get(LAUNCH_VARIABLE, "0")
-    # It still has the addresses of earlier launches.
-    return PrefixStore(f"launch-{launch}", store) if is_ours and launch != "0" else store
+    launch_number = os.environ.get(LAUNCH_VARIABLE, "0")
+    if is_our_port and launch_number != "0":
+        # Our store still has the addresses of earlier launches, so use other keys.
+        return PrefixStore(f"launch-{launch_number}", store)
+    return store

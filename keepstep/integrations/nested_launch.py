@@ -56,9 +56,9 @@ class _BarrierArrival:
 
 @contextlib.contextmanager
 def exclusive_launch() -> Iterator[None]:
-    """Raise NestedLauncher if another tool runs beside this one.
+    """Lock out other launch tools of this rank. Raises NestedLauncher if one is running.
 
-    Ranks match their launches by order, and those two would have none.
+    Ranks match their launches by order, and two at the same time would have none.
     """
     import fcntl  # Windows lacks it, and only jobs get here
 
@@ -68,9 +68,8 @@ def exclusive_launch() -> Iterator[None]:
         return
     # A launched process may run a tool itself.
     outer_launch = os.environ.get(LAUNCH_VARIABLE, "none")
-    with open(
-        _files(config).launch_lock(config.place.rank, config.place.generation, outer_launch), "a"
-    ) as lock:
+    path = _node_files(config).launch_lock(config.place.rank, config.place.generation, outer_launch)
+    with open(path, "a") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -91,27 +90,28 @@ def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
     if config.place.rank == 0 and config.place.local_world_size > 1:
         print(_EACH_RANK, file=sys.stderr, flush=True)
     earlier_barriers = _read_arrival(config, config.place.rank).barriers
-    asked = command
-    # Those of other ranks may differ, as with --output_dir out/$(date +%s).
-    command = _wait_for_node(config, asked)
-    if stable_words(command) != stable_words(asked):
+    requested_command = command
+    # All take the first rank's command. Theirs may differ, as with --output_dir out/$(date +%s).
+    command = _wait_for_node(config, requested_command)
+    if stable_words(command) != stable_words(requested_command):
         print(f"keepstep: {_OTHER_ARGUMENTS}", file=sys.stderr, flush=True)
         leave_note(
-            _files(config).shm,
+            _node_files(config).shm,
             config.place.rank,
             EventReason.VARIABLE_IGNORED,
             _OTHER_ARGUMENTS,
             _OTHER_ARGUMENTS,
         )
     own_command = [word.replace("${local_rank}", str(config.place.local_rank)) for word in command]
-    code = subprocess.call(own_command, env={**env, LAUNCH_VARIABLE: str(earlier_barriers)})
-    if code == -signal.SIGKILL:
+    exit_code = subprocess.call(own_command, env={**env, LAUNCH_VARIABLE: str(earlier_barriers)})
+    if exit_code == -signal.SIGKILL:
         kill_rank()
-    if code:
+    if exit_code:
         if config.place.world_size > 1:
-            # Without waiting, because the others may wait for this process in a collective.
+            # Pass the barrier without waiting: the others may wait for us in a collective.
             _arrive(config, command)
-        raise SystemExit(code if code > 0 else 128 - code)
+        # A negative code is a signal. Report it as a shell does.
+        raise SystemExit(exit_code if exit_code > 0 else 128 - exit_code)
     _wait_for_node(config, command)
 
 
@@ -135,8 +135,8 @@ def _wait_for_node(config: RankConfig, command: list[str]) -> list[str]:
     if config.place.world_size == 1:  # it may run several tools at once
         return command
     barriers = _arrive(config, command)
-    first = config.place.rank - config.place.local_rank
-    for rank in range(first, first + config.place.local_world_size):
+    first_rank = config.place.rank - config.place.local_rank
+    for rank in range(first_rank, first_rank + config.place.local_world_size):
         while not _has_ended(config, rank) and _read_arrival(config, rank).barriers < barriers:
             time.sleep(POLL_S)
         if _read_arrival(config, rank).barriers < barriers:
@@ -145,7 +145,7 @@ def _wait_for_node(config: RankConfig, command: list[str]) -> list[str]:
                 f"rank {rank} has ended, but this rank's launch tool waits for it. "
                 "Run the tool in every rank",
             )
-    return _read_arrival(config, first).command
+    return _read_arrival(config, first_rank).command
 
 
 def _arrive(config: RankConfig, command: list[str]) -> int:
@@ -154,16 +154,17 @@ def _arrive(config: RankConfig, command: list[str]) -> int:
     arrival = _BarrierArrival(
         config.place.generation, _read_arrival(config, rank).barriers + 1, command
     )
-    write_atomically(_files(config).launch(rank), json.dumps(asdict(arrival)).encode())
+    write_atomically(_node_files(config).launch(rank), json.dumps(asdict(arrival)).encode())
     return arrival.barriers
 
 
 def _read_arrival(config: RankConfig, rank: int) -> _BarrierArrival:
+    """Return the newest barrier that a rank has reached in this generation. It may be number 0."""
     with contextlib.suppress(FileNotFoundError):
-        arrival = _BarrierArrival(**json.loads(_files(config).launch(rank).read_text()))
+        arrival = _BarrierArrival(**json.loads(_node_files(config).launch(rank).read_text()))
         if arrival.generation == config.place.generation:
             return arrival
-    return _BarrierArrival(config.place.generation, 0, [])
+    return _BarrierArrival(config.place.generation, barriers=0, command=[])
 
 
 def _has_ended(config: RankConfig, rank: int) -> bool:
@@ -178,7 +179,7 @@ def _find_pid(config: RankConfig, rank: int) -> int | None:
     """
     with (
         contextlib.suppress(OSError, ValueError),
-        contextlib.closing(StatusPage.open(_files(config).status_page(rank))) as page,
+        contextlib.closing(StatusPage.open(_node_files(config).status_page(rank))) as page,
     ):
         status = page.read()
         if status.generation == config.place.generation:
@@ -186,6 +187,6 @@ def _find_pid(config: RankConfig, rank: int) -> int | None:
     return None
 
 
-def _files(config: RankConfig) -> NodeFiles:
+def _node_files(config: RankConfig) -> NodeFiles:
     assert config.shm is not None
     return NodeFiles(config.shm)

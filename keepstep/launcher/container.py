@@ -39,12 +39,12 @@ from keepstep.system.process_tree import (
 NOT_STARTED = "the container did not start"
 POLL_S = 0.05
 DAEMON_CHECK_S = 1.0
-# A variable of the command: its daemon may stay while this path exists.
+# If the command has this variable, a daemon that it starts may stay while that path exists.
 KEEP_WHILE = "KEEPSTEP_KEEP_WHILE"
-# Of that daemon: what image and engine have set, as JSON.
+# That daemon gets this variable. It holds the variables that image and engine have set, as JSON.
 CONTAINER_VARIABLES = "KEEPSTEP_CONTAINER_VARIABLES"
 MOST_FILES = 253  # Linux's limit for one message
-_CALL = (
+_CALL_TEMPLATE = (
     f"import sys; sys.path.append({str(Path(__file__).parents[2])!r}); "
     "from keepstep.launcher.container import {0}; {0}()"
 )
@@ -75,14 +75,19 @@ class ContainerCommand:
         """
         file.touch(mode=0o600)
         file.write_text(json.dumps(vars(self)))
-        return (sys.executable, *_arguments("run_on_host"), str(file))
+        return (sys.executable, *_python_arguments("run_on_host"), str(file))
 
 
-def _arguments(function: str) -> tuple[str, ...]:
-    return ("-I", "-S", "-c", _CALL.replace("{0}", function))
+def _python_arguments(function: str) -> tuple[str, ...]:
+    """Return the arguments with which a bare Python calls a function of this module."""
+    return ("-I", "-S", "-c", _CALL_TEMPLATE.replace("{0}", function))
 
 
 def run_on_host() -> NoReturn:
+    """Run a command in a new container, and end in the same way as the command does.
+
+    ``sys.argv`` has the file with the ``ContainerCommand``, and then the command.
+    """
     file, *command = sys.argv[1:]
     container = ContainerCommand(**json.loads(Path(file).read_text()))
     files = _inherited_files()
@@ -91,12 +96,13 @@ def run_on_host() -> NoReturn:
         "command": command,
         "env": env,
         "cwd": os.getcwd(),
-        "umask": os.umask(0o077),
+        "umask": os.umask(0o077),  # the old one; the new one makes our socket private
         "files": files,
     }
-    connection = _start(container, Path(file).with_name(f"container-{os.getpid()}.socket"))
+    connection = _start_engine(container, Path(file).with_name(f"container-{os.getpid()}.socket"))
     socket.send_fds(connection, [b"."], files)
     connection.sendall(json.dumps(request).encode() + b"\n")
+    # A negative code is a signal. If no code arrives, the command counts as killed.
     code = -signal.SIGKILL.value
     with contextlib.suppress(OSError, ValueError):
         code = int(connection.recv(16))
@@ -108,6 +114,8 @@ def run_on_host() -> NoReturn:
 
 
 def _inherited_files() -> list[int]:
+    """Return the open file descriptors of this process."""
+    # The listing includes its own descriptor, which is closed by the time of the check.
     return [
         number
         for number in map(int, os.listdir("/proc/self/fd"))
@@ -115,7 +123,7 @@ def _inherited_files() -> list[int]:
     ]
 
 
-def _start(container: ContainerCommand, address: Path) -> socket.socket:
+def _start_engine(container: ContainerCommand, address: Path) -> socket.socket:
     """Start the engine, and return the connection to ``run_in_container``.
 
     Exits if the engine ends first.
@@ -125,7 +133,7 @@ def _start(container: ContainerCommand, address: Path) -> socket.socket:
         address.unlink(missing_ok=True)
         listener.bind(address.name)
         listener.listen()
-        command = [*container.command, *_arguments("run_in_container"), str(address)]
+        command = [*container.command, *_python_arguments("run_in_container"), str(address)]
         engine = subprocess.Popen(
             command,
             cwd="/",
@@ -149,20 +157,26 @@ def _start(container: ContainerCommand, address: Path) -> socket.socket:
 
 
 def run_in_container() -> NoReturn:
+    """Receive a command from ``run_on_host``, run it as a child, and send back its exit code.
+
+    Then end all other processes, except the daemons that KEEP_WHILE allows. ``sys.argv[1]`` is the
+    path of the socket.
+    """
     folder, name = os.path.split(sys.argv[1])
     os.chdir(folder)
     connection = socket.socket(socket.AF_UNIX)
     connection.connect(name)
-    files = socket.recv_fds(connection, 1, MOST_FILES)[1]
+    _, files, _, _ = socket.recv_fds(connection, 1, MOST_FILES)
     request = json.loads(connection.makefile("rb").readline())
     env = _merge_variables(os.environ, request["env"])
     keep_while = env.pop(KEEP_WHILE, None)
     if keep_while:
         env[CONTAINER_VARIABLES] = json.dumps(dict(os.environ))
     adopt_orphans()
-    wake, woken = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+    # This pipe becomes readable whenever a child ends.
+    wake_read, wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.signal(signal.SIGCHLD, lambda *_: None)
-    signal.set_wakeup_fd(woken, warn_on_full_buffer=False)
+    signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
     child = os.fork()
     if child == 0:
         os.umask(request["umask"])
@@ -170,24 +184,25 @@ def run_in_container() -> NoReturn:
         _execute(request["command"], env, request["cwd"], host_numbers)
     code = None
     while code is None:
-        readable, _, _ = select.select([connection.fileno(), wake], [], [])
+        readable, _, _ = select.select([connection.fileno(), wake_read], [], [])
         if connection.fileno() in readable:  # ``run_on_host`` has died
             break
-        os.read(wake, 4096)
+        os.read(wake_read, 4096)
         code = _reap(child)
     daemons = list_children() if keep_while and code == 0 else []
     end_orphans(daemons)
     with contextlib.suppress(OSError):
         connection.send(str(code).encode())
     if keep_while:
-        _wait_for_daemons(daemons, keep_while, wake)
+        _wait_for_daemons(daemons, keep_while, wake_read)
     os._exit(0)
 
 
-def _wait_for_daemons(daemons: list[int], keep_while: str, wake: int) -> None:
-    """Return when no process is left.
+def _wait_for_daemons(daemons: list[int], keep_while: str, wake_read: int) -> None:
+    """Keep the container alive until no child is left.
 
-    End orphans, but never what still serves a job: its agent or a sweep does that.
+    ``daemons`` may run while the path ``keep_while`` exists. Kill all other children, except those
+    that still serve a job: its agent or a cleanup sweep ends these.
     """
     while living := list_children():
         daemons = [pid for pid in daemons if pid in living and os.path.exists(keep_while)]
@@ -196,13 +211,14 @@ def _wait_for_daemons(daemons: list[int], keep_while: str, wake: int) -> None:
             if not any(map(_has_job_mark, tree)):
                 for pid in tree:
                     send_signal(pid, signal.SIGKILL)
-        if select.select([wake], [], [], DAEMON_CHECK_S)[0]:
-            os.read(wake, 4096)
+        if select.select([wake_read], [], [], DAEMON_CHECK_S)[0]:
+            os.read(wake_read, 4096)
         for pid in list_children():
             os.waitpid(pid, os.WNOHANG)
 
 
 def _has_job_mark(pid: int) -> bool:
+    """Return whether a process belongs to a job, which its environment shows."""
     with contextlib.suppress(OSError):
         return b"\0KEEPSTEP_GROUP=" in b"\0" + Path(f"/proc/{pid}/environ").read_bytes()
     return False
@@ -219,6 +235,7 @@ def add_container_variables(given: dict[str, str]) -> dict[str, str]:
 
 
 def _merge_variables(of_container: Mapping[str, str], given: Mapping[str, str]) -> dict[str, str]:
+    """Return the container's variables, overridden by the given ones, with a writable HOME."""
     env = {**of_container, **given}
     if not os.access(env.get("HOME", ""), os.W_OK):  # libraries keep their caches there
         env["HOME"] = env.get("TMPDIR", "/tmp")
@@ -239,16 +256,17 @@ def _execute(command: list[str], env: dict[str, str], cwd: str, files: dict[int,
     """Become ``command``. ``files``: for each descriptor, the number that it had outside."""
     try:
         os.setsid()
-        above = max(*files, *files.values()) + 1
+        # First move all descriptors out of the way, so that renumbering one overwrites no other.
+        first_free = max(*files, *files.values()) + 1
         copies = {
-            fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, above): number
+            fcntl.fcntl(file, fcntl.F_DUPFD_CLOEXEC, first_free): number
             for file, number in files.items()
         }
         for file in files:
             os.close(file)
         for copy, number in copies.items():
             os.dup2(copy, number)
-        for ignored in (signal.SIGPIPE, signal.SIGXFSZ):  # by Python
+        for ignored in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores these
             signal.signal(ignored, signal.SIG_DFL)
         os.chdir(cwd)
         os.execvpe(command[0], command, env)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import os
 import signal
 from pathlib import Path
@@ -74,6 +75,10 @@ def inject_fault(
 
 
 def _drill_oom(pid: int) -> tuple[str, Path | None]:
+    """Make a rank run out of memory in a small cgroup, or else raise MemoryError in it.
+
+    Return the same as ``inject_fault``.
+    """
     try:
         folder = _move_to_small_cgroup(pid)
     except OSError as error:
@@ -96,10 +101,10 @@ def _move_to_small_cgroup(pid: int) -> Path:
 
     Raises OSError if this machine does not permit that.
     """
-    own = memory_folder(pid)
-    if own is None:
-        raise FileNotFoundError(2, "no memory cgroup is visible")
-    folder = own / f"keepstep-drill-{pid}"
+    current_cgroup = memory_folder(pid)
+    if current_cgroup is None:
+        raise FileNotFoundError(errno.ENOENT, "no memory cgroup is visible")
+    folder = current_cgroup / f"keepstep-drill-{pid}"
     folder.mkdir()
     try:
         limit_file = folder / "memory.limit_in_bytes"  # cgroup v1
@@ -122,9 +127,9 @@ def remove_cgroup(folder: Path | None) -> None:
 
 
 def _exhaust_memory(number: int, frame: FrameType | None) -> None:
-    held = []
+    allocations = []
     for _ in range(ALLOCATED_BYTES >> 20):
-        held.append(bytearray(b"x" * (1 << 20)))
+        allocations.append(bytearray(b"x" * (1 << 20)))
     raise MemoryError(
         f"drill oom: allocated {ALLOCATED_BYTES >> 20} MiB, but the kernel did not kill the process"
     )

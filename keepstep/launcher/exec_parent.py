@@ -31,6 +31,7 @@ from keepstep.system.process_tree import adopt_orphans, end_orphans
 
 
 def main() -> None:
+    """Receive the command and its three standard streams, run it, and report its exit code."""
     link = socket.socket(fileno=int(sys.argv[2]))
     link.set_inheritable(False)
     data, streams, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 3)
@@ -49,8 +50,10 @@ def main() -> None:
         ended_pid, status = os.wait()
     end_orphans(())
     code = os.waitstatus_to_exitcode(status)
+    if code < 0:  # a signal has killed it, which a shell reports as 128 + the signal's number
+        code = 128 - code
     with contextlib.suppress(OSError):
-        link.send(encode_message(ExecExited(code if code >= 0 else 128 - code)))
+        link.send(encode_message(ExecExited(code)))
 
 
 def _relay_signals(link: socket.socket, pid: int) -> None:
@@ -65,13 +68,14 @@ def _relay_signals(link: socket.socket, pid: int) -> None:
 
 
 def _exec_command(order: StartExec, streams: list[int]) -> NoReturn:
+    """Replace this forked child by the command. ``streams``: its stdin, stdout and stderr."""
     command = order.command or [shutil.which("bash") or "sh"]
     try:
         os.setsid()
         for number, fd in enumerate(streams):
             os.dup2(fd, number)
             os.close(fd)
-        if os.isatty(0):
+        if os.isatty(0):  # make it the controlling terminal
             fcntl.ioctl(0, termios.TIOCSCTTY, 0)
         for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
             signal.signal(number, signal.SIG_DFL)
@@ -86,6 +90,7 @@ def _exec_command(order: StartExec, streams: list[int]) -> NoReturn:
         os.write(
             2, f"keepstep: cannot run {command[0]!r} in {order.cwd}: {error.strerror}\n".encode()
         )
+        # These are a shell's codes for "not executable" and "not found".
         os._exit(126 if isinstance(error, PermissionError) else 127)
     finally:
         os._exit(125)

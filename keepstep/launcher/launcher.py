@@ -78,7 +78,7 @@ START_SCRIPT = str(Path(__file__).with_name("start.py"))
 _PR_SET_PDEATHSIG = 1
 # Poll ending ranks: we get no signal when a process deep in their tree ends.
 TERMINATION_POLL_S = 0.05
-# After a launch, so that forking standbys does not compete with starting ranks.
+# Fork a standby only after so much quiet, so that it does not compete with starting ranks.
 STANDBY_DELAY_S = 0.3
 _KILL_TIMEOUT_S = 5.0  # a killed process that still exists after this time is stuck in the kernel
 
@@ -87,7 +87,7 @@ _KILL_TIMEOUT_S = 5.0  # a killed process that still exists after this time is s
 class StandbyTask:
     """Tells a forked child to wait as a standby."""
 
-    ranks: dict[int, int]  # the running ones, by pid
+    ranks: dict[int, int]  # pid -> rank, for the running ranks
 
 
 @dataclass(frozen=True)
@@ -129,6 +129,10 @@ class Launcher:
             os.close(wake_write)
 
     def event_loop(self, selector: selectors.BaseSelector, wake_read: int) -> ForkedChild | None:
+        """Wait for orders and for children that end, and fork standbys while nothing happens.
+
+        ``wake_read`` becomes readable on SIGCHLD. The result is that of ``serve``.
+        """
         while True:
             ready = selector.select(self._select_timeout_s())
             if self.terminations:
@@ -161,17 +165,19 @@ class Launcher:
         return STANDBY_DELAY_S if needs_standby else None
 
     def handle(self, order: LauncherOrder, fds: list[int]) -> ForkedChild | None:
+        """Carry out an order of the agent. Only in a newly forked child, return its task."""
         match order:
             case StartRank():
                 return self.fork_rank(order, fds[0])
             case OpenStore():
                 return self.fork_store(order)
             case Terminate(spared):
-                self.terminations = {
+                new_terminations = {
                     pid: RankTermination(pid)
                     for pid, rank in self.ranks.items()
                     if rank not in spared
-                } | self.terminations
+                }
+                self.terminations = new_terminations | self.terminations  # running ones continue
                 self.terminate()
             case Kill(generation):
                 self.report(Killed(generation, self.end_all(keep_stores_after=generation)))
@@ -189,6 +195,7 @@ class Launcher:
         return None
 
     def fork_standby(self) -> ForkedChild | None:
+        """Fork a process that waits to become a rank. Only in that child, return its task."""
         parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         parent_end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
         with child_end:
@@ -226,6 +233,10 @@ class Launcher:
         self.standbys.clear()
 
     def fork_store(self, order: OpenStore) -> ForkedChild | None:
+        """Fork the process that serves the ranks' rendezvous store, and report its port.
+
+        Only in that child, return its task. Port 0 means that the store did not start.
+        """
         parent_end, child_end = os.pipe()
         pid = os.fork()
         if pid == 0:
@@ -286,20 +297,21 @@ class Launcher:
     def root_of(self, pid: int) -> int:
         """Return the pid of the rank that an orphan belongs to; 0 if unknown.
 
-        Its session decides, or else its environment.
+        Its session decides, or else KEEPSTEP_RANK in its environment. Without that variable, it
+        counts for the first rank.
         """
-        for root, termination in self.terminations.items():
+        for rank_pid, termination in self.terminations.items():
             if pid in termination.signaled:  # it may have ended and no longer show an environment
-                return root
+                return rank_pid
         with contextlib.suppress(OSError):
             session = os.getsid(pid)
             if session in self.ranks:
                 return session
             environment = Path(f"/proc/{pid}/environ").read_bytes()
             named_rank = re.search(rb"(?:^|\0)KEEPSTEP_RANK=(\d+)", environment)
-            for root, rank in self.ranks.items():
+            for rank_pid, rank in self.ranks.items():
                 if named_rank is None or rank == int(named_rank[1]):
-                    return root
+                    return rank_pid
         return 0
 
     def end_all(self, keep_stores_after: int | None) -> list[int]:
@@ -353,16 +365,17 @@ def die_with_parent(parent: int) -> None:
 
 
 def preload_framework(framework: str) -> str | None:
-    """Import the framework. Returns a sentence if that fails."""
-    row = FRAMEWORKS[framework]
-    for name in row.preload:
+    """Import the framework. Return None, or an error message for the user if that fails."""
+    definition = FRAMEWORKS[framework]
+    for name in definition.preload:
         try:
             importlib.import_module(name)
         except Exception as error:  # a missing library raises OSError, a broken build RuntimeError
-            # In a version that we don't support; only a script that needs our adapter will miss it.
-            if row.module in sys.modules:
+            # The framework has loaded, but in a version that our adapter does not support. That
+            # matters only to a script that needs the adapter.
+            if definition.module in sys.modules:
                 return None
-            package = "it" if row.extra is None else f"keepstep[{row.extra}]"
+            package = "it" if definition.extra is None else f"keepstep[{definition.extra}]"
             return (
                 f"cannot import {name} for framework {framework}: {error}; "
                 f"install {package} on this node, or add it to the job's `runtime`"
@@ -372,11 +385,11 @@ def preload_framework(framework: str) -> str | None:
 
 def find_preload_problem(framework: str) -> str | None:
     """Return why forks cannot use a device after ``preload_framework``, as a clause, or None."""
-    started = find_started_device()
-    if started is None:
+    started_device = find_started_device()
+    if started_device is None:
         return None
     return (
-        f"a plugin or site hook starts {started} while {framework} loads, "
+        f"a plugin or site hook starts {started_device} while {framework} loads, "
         "which a fork cannot inherit"
     )
 
@@ -406,7 +419,7 @@ def run_launcher(
     except (OSError, MemoryError):  # the node is to blame, and the agent starts another launcher
         raise
     except Exception as error:
-        _leave_error(config, error, is_internal=True)
+        _write_launcher_error(config, error, is_internal=True)
         launcher.report(Crashed())
         raise
     if child is None:
@@ -418,13 +431,13 @@ def run_launcher(
         _run_child(child, config, ready.cold)
     except Exception as error:  # those of the script never get here
         if isinstance(child.task, OpenStore):
-            _leave_error(config, error, is_crash(error))
+            _write_launcher_error(config, error, is_crash(error))
         else:
             report_crash(error)
         raise
 
 
-def _leave_error(config: LauncherConfig, error: Exception, is_internal: bool) -> None:
+def _write_launcher_error(config: LauncherConfig, error: Exception, is_internal: bool) -> None:
     with contextlib.suppress(OSError):
         write_error(
             NodeFiles(Path(config.shm)).launcher_error(),
@@ -439,6 +452,11 @@ def _warm_up(
     careful: bool,
     ready: Ready | None,
 ) -> Ready:
+    """Prepare this process for forking, and return the report for the agent.
+
+    Unless ``ready`` is given, import the framework and the libraries. If an import turns out to be
+    unsafe, start over as a careful launcher, and do not return.
+    """
     adopt_orphans()
     reset_signals()
     gc.disable()  # garbage collection would add a fifth to the import time
@@ -446,7 +464,7 @@ def _warm_up(
     try:
         ready = ready or _prepare(config, careful)
     except UnsafeImportError:
-        _start_over(launcher.link, config_file, environment)
+        _restart_as_careful(launcher.link, config_file, environment)
     sys.stdout.flush()  # keep the imports' output out of the ranks' logs
     gc.collect()
     gc.freeze()  # keep the collector from writing to pages that forks share
@@ -473,14 +491,14 @@ def parse_job_program(config: LauncherConfig) -> PythonProgram | None:
 def find_cold_reason(config: LauncherConfig) -> str | None:
     """Return why the job's ranks cannot be forks of this process, as a clause, or None."""
     program = parse_job_program(config)
-    cold = find_preload_problem(config.framework)
-    if program is None or cold:
-        return cold
+    cold_reason = find_preload_problem(config.framework)
+    if program is None or cold_reason:
+        return cold_reason
     return cold_start_reason(program, sys.modules, os.environ) or find_missed_secret(config.secrets)
 
 
 def find_job_libraries(config: LauncherConfig, loaded: Collection[str]) -> list[str]:
-    """Return the result of ``find_libraries`` for the job's program."""
+    """Return the libraries to preload for the job's program, given the ``loaded`` modules."""
     implied = list(FRAMEWORKS[config.framework].libraries)
     if "ACCELERATE_USE_DEEPSPEED" in os.environ:
         implied.append("deepspeed")
@@ -494,29 +512,32 @@ def load_libraries(config: LauncherConfig, careful: bool) -> Ready:
     Raises UnsafeImportError, unless ``careful``.
     """
     program = parse_job_program(config)
-    cold = find_cold_reason(config)
+    cold_reason = find_cold_reason(config)
     if program is not None and program.kind == "module":
         RUN_MODULE.check(runpy=importlib.import_module("runpy"))
-    if program is None or cold:
-        return Ready(None, cold)
+    if program is None or cold_reason:
+        return Ready(None, cold_reason)
     modules_before = len(sys.modules)
     try:
-        left = preload_libraries(
+        left_to_ranks = preload_libraries(
             program, find_job_libraries(config, sys.modules), config.secrets, careful
         )
     except UnsafeImportError as error:
         if not careful:
             raise
-        return Ready(None, str(error))  # it did better in its trial
+        # The import passed its trial in a fork, but is unsafe here. So the ranks start cold.
+        return Ready(None, str(error))
     has_imported = len(sys.modules) > modules_before
-    cold = cold_start_reason(program, sys.modules, os.environ) if has_imported else None
-    return Ready(None, cold, left_to_ranks=left)
+    cold_reason = cold_start_reason(program, sys.modules, os.environ) if has_imported else None
+    return Ready(None, cold_reason, left_to_ranks=left_to_ranks)
 
 
-def _start_over(link: socket.socket, config_file: Path, environment: dict[str, str]) -> NoReturn:
-    """Become a careful launcher.
+def _restart_as_careful(
+    link: socket.socket, config_file: Path, environment: dict[str, str]
+) -> NoReturn:
+    """Replace this process by a new launcher that tries each import in a fork first.
 
-    That undoes an import and frees the device, whose memory the ranks need.
+    That undoes an unsafe import and frees the device, whose memory the ranks need.
     """
     link.set_inheritable(True)
     os.execve(
@@ -541,12 +562,14 @@ def _read_config(file: Path, launcher: Launcher) -> LauncherConfig:
 
 
 def _run_child(child: ForkedChild, config: LauncherConfig, cold: str | None) -> None:
+    """Carry out a forked child's task. ``cold``: why ranks need a new interpreter, or None."""
     match child.task:
         case StandbyTask(ranks):
-            order = wait_for_order(child.fd, Path(config.shm), ranks)
-            if order is None:
+            received = wait_for_order(child.fd, Path(config.shm), ranks)
+            if received is None:
                 os._exit(0)
-            sys.exit(run_rank(config, *order, cold=bool(cold)))
+            order, log_fd = received
+            sys.exit(run_rank(config, order, log_fd, cold=bool(cold)))
         case StartRank():
             sys.exit(run_rank(config, child.task, child.fd, cold=bool(cold)))
         case OpenStore():

@@ -77,13 +77,14 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     command = add_arguments(command, order.arguments)
     if order.arguments:
         os.environ[RESUME_VARIABLE] = json.dumps(order.arguments)
-        # A preloaded library has taken the arguments without these.
+        # If a preloaded library has read ``sys.argv``, it has missed these arguments.
         cold = cold or any(ARGV in read for read in READS.values())
     program = parse_python(command)
     sitecustomize.export_hooks()
     if program is None:
-        return _execute(command, error_file)
-    facts = json.dumps(
+        return _exec_command(command, error_file)
+    # ``report_error`` needs these, perhaps in a new interpreter.
+    error_context = json.dumps(
         {
             "shm": config.shm,
             "rank": order.rank,
@@ -93,11 +94,11 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
         }
     )
     if cold:
-        return _execute(cold_command(program, facts), error_file)
+        return _exec_command(cold_command(program, error_context), error_file)
     _prepare_interpreter(order.generation)
     environment = dict(os.environ)
-    _watch_imports(config, order.rank, cold_command(program, facts), environment)
-    return run_program(program, lambda error: report_error(error, facts, environment))
+    _watch_imports(config, order.rank, cold_command(program, error_context), environment)
+    return run_program(program, lambda error: report_error(error, error_context, environment))
 
 
 def _report_setup_error(error: OSError, error_file: Path) -> None:
@@ -120,7 +121,7 @@ def _prepare_interpreter(generation: int) -> None:
         atexit.register(gc.unfreeze)
     sitecustomize.install_hooks()
     _draw_seeds()
-    # Trials begin alike, but restart like any job.
+    # A trial begins with the seed that its study has chosen, but restarts like any job.
     if "KEEPSTEP_TRIAL" in os.environ and generation == 0:
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])
 
@@ -128,13 +129,14 @@ def _prepare_interpreter(generation: int) -> None:
 def _watch_imports(
     config: LauncherConfig, rank: int, command: list[str], environment: dict[str, str]
 ) -> None:
-    """If a preload has missed a variable, start over with ``command``.
+    """Handle a variable that the script sets too late for a preloaded library.
 
-    Only report it once other processes depend on this one.
+    Then the rank starts over in a new interpreter, with ``command`` and ``environment``. Once other
+    processes depend on this one, it is too late for that, and the rank only warns.
     """
     pid = os.getpid()
 
-    def missed(variable: str, library: str) -> None:
+    def on_missed_variable(variable: str, library: str) -> None:
         is_late = os.getpid() != pid or has_joined() or bool(list_children())
         if is_late:
             reason = EventReason.VARIABLE_IGNORED
@@ -153,7 +155,9 @@ def _watch_imports(
             os.chdir(config.cwd)
             os.execve(command[0], command, environment)
 
-    ImportWatch({name: read - HARMLESS for name, read in READS.items()}, missed).install()
+    ImportWatch(
+        {name: read - HARMLESS for name, read in READS.items()}, on_missed_variable
+    ).install()
 
 
 def reset_signals() -> None:
@@ -200,6 +204,7 @@ def _raise_oom_score() -> None:
     score = Path("/proc/self/oom_score_adj")
     with contextlib.suppress(OSError):
         inherited = int(score.read_text())
+        # Stay below the warm launchers, but never lower the score.
         score.write_text(str(max(inherited, min(999, inherited + OOM_HANDICAP))))
 
 
@@ -211,8 +216,9 @@ def _allow_tracing() -> None:
     ctypes.CDLL(None).prctl(_PR_SET_PTRACER, ctypes.c_ulong(-1), 0, 0, 0)
 
 
-def _execute(command: list[str], error_file: Path) -> int:
-    # The interpreter that has the frameworks.
+def _exec_command(command: list[str], error_file: Path) -> int:
+    """Replace this process by ``command``. If that fails, report it, and return an exit code."""
+    # "python" means this interpreter, which has the frameworks.
     program = sys.executable if command[0] in ("python", "python3") else command[0]
     try:
         _set_ignored_signals(signal.SIG_DFL)
@@ -225,6 +231,7 @@ def _execute(command: list[str], error_file: Path) -> int:
             error_file,
             ErrorReport(type(error).__name__, message, message, f"command {command[0]!r}"),
         )
+        # These are a shell's codes for "not executable" and "not found".
         return 126 if isinstance(error, PermissionError) else 127
 
 

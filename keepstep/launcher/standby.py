@@ -32,7 +32,8 @@ from keepstep.system.free_memory import free_memory
 
 FIRST_STEP_S = 60.0  # some scripts report no steps
 FIRST_STEP_POLL_MS = 500
-_PAGE = os.sysconf("SC_PAGE_SIZE")
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_PAGEMAP_ENTRY_BYTES = 8
 # madvise(2) since Linux 5.14; older kernels refuse, and the faults come later.
 _POPULATE_READ = 22
 _POPULATE_WRITE = 23
@@ -52,17 +53,22 @@ def prefault_pages(rank: int) -> None:
     madvise = ctypes.CDLL(None).madvise
     # The rank may have ended.
     with contextlib.suppress(OSError), open(f"/proc/{rank}/pagemap", "rb", buffering=0) as pagemap:
-        for start, end in _mappings():
-            pagemap.seek(start // _PAGE * 8)
-            pages = pagemap.read((end - start) // _PAGE * 8)[7::8]
-            for used, advice in ((_READ_PAGES, _POPULATE_READ), (_WRITTEN_PAGES, _POPULATE_WRITE)):
-                for run in used.finditer(pages):
-                    address = start + run.start() * _PAGE
-                    size = (run.end() - run.start()) * _PAGE
+        for start, end in _list_private_mappings():
+            pagemap.seek(start // _PAGE_BYTES * _PAGEMAP_ENTRY_BYTES)
+            entries = pagemap.read((end - start) // _PAGE_BYTES * _PAGEMAP_ENTRY_BYTES)
+            # The highest byte of each entry has the page's flags.
+            page_flags = entries[_PAGEMAP_ENTRY_BYTES - 1 :: _PAGEMAP_ENTRY_BYTES]
+            for pattern, advice in (
+                (_READ_PAGES, _POPULATE_READ),
+                (_WRITTEN_PAGES, _POPULATE_WRITE),
+            ):
+                for run in pattern.finditer(page_flags):
+                    address = start + run.start() * _PAGE_BYTES
+                    size = (run.end() - run.start()) * _PAGE_BYTES
                     madvise(ctypes.c_void_p(address), ctypes.c_size_t(size), advice)
 
 
-def _mappings() -> list[tuple[int, int]]:
+def _list_private_mappings() -> list[tuple[int, int]]:
     """Return this process's private address ranges: libraries, heaps and malloc's mappings."""
     with open("/proc/self/maps") as file:
         matches = [_MAPPING.match(line) for line in file]
@@ -78,17 +84,17 @@ def wait_for_order(
 
     ``ranks``: the running ones, by pid.
     """
-    pid, rank = next(iter(ranks.items()))
+    pid, rank = next(iter(ranks.items()))  # any running rank shows which pages a rank needs
     with socket.socket(fileno=socket_fd) as link:
-        is_idle = _await_first_step(link, NodeFiles(shm).status_page(rank))
-        if is_idle and _has_free_memory(standbys=len(ranks)):
+        has_no_order_yet = _await_first_step(link, NodeFiles(shm).status_page(rank))
+        if has_no_order_yet and _has_free_memory(standbys=len(ranks)):
             prefault_pages(pid)
         data, fds, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 1)
     return (decode_message(data, StartRank), fds[0]) if data else None
 
 
 def _await_first_step(link: socket.socket, status_page: Path) -> bool:
-    """Wait at most FIRST_STEP_S.
+    """Wait for a running rank's first step, at most FIRST_STEP_S, and return True.
 
     Return False at once if the launcher sends an order or closes ``link``.
     """

@@ -45,8 +45,9 @@ def serve_store(order: OpenStore, shm: Path, port_pipe: int) -> None:
     """
     from torch.distributed import TCPStore
 
-    most_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))  # each rank takes three
+    # Each rank's connection takes three file descriptors here.
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     listener = socket.create_server(
         (order.host, order.port), family=address_family(order.host), backlog=socket.SOMAXCONN
     )
@@ -80,7 +81,7 @@ class StoreProxy:
         self.port: int = listener.getsockname()[1]
         self.inner = socket.socket()
         try:
-            _sign(self.inner, self._key)
+            _require_signatures(self.inner, self._key)
         except OSError as error:  # in FIPS mode, and in some sandboxes
             self._key = None
             text = (
@@ -105,15 +106,18 @@ class StoreProxy:
             os._exit(1)
 
     async def _accept(self) -> None:
+        """Accept connections forever. Relay those of the job, and refuse and report all others."""
         self._listener.setblocking(False)
         relays: set[asyncio.Task[None]] = set()  # the loop keeps only weak references
         while True:
             with contextlib.suppress(ConnectionError):
                 outer, peer = await asyncio.get_running_loop().sock_accept(self._listener)
-                who = describe_untrusted_peer(
+                untrusted_peer = describe_untrusted_peer(
                     self._shm, to_endpoint(outer.getsockname()), to_endpoint(peer)
                 )
-                if who is None and not was_reset(outer):  # in this order
+                # After a reset, the peer's port may belong to someone else. So check for one only
+                # after the peer is identified.
+                if untrusted_peer is None and not was_reset(outer):
                     relay = asyncio.create_task(self._relay(outer))
                     relays.add(relay)
                     relay.add_done_callback(relays.discard)
@@ -121,7 +125,7 @@ class StoreProxy:
                     report_untrusted_peer(
                         self._shm,
                         0,
-                        who or "",
+                        untrusted_peer or "",
                         "the ranks' rendezvous store",
                         "KeepStep refused the connection, so it got nothing",
                     )
@@ -129,10 +133,11 @@ class StoreProxy:
             await asyncio.sleep(0)  # a flood of connections must not stall the relays
 
     async def _relay(self, outer: socket.socket) -> None:
+        """Connect to the store, and copy bytes both ways between it and the client ``outer``."""
         with outer, socket.socket() as inner, contextlib.suppress(OSError):
             inner.setblocking(False)
             if self._key is not None:
-                _sign(inner, self._key)
+                _require_signatures(inner, self._key)
             for end in (outer, inner):
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             await asyncio.get_running_loop().sock_connect(inner, (STORE_HOST, self.port))
@@ -149,12 +154,12 @@ async def _copy(source: socket.socket, target: socket.socket) -> None:
         target.shutdown(socket.SHUT_WR)
 
 
-def _sign(end: socket.socket, key: bytes) -> None:
+def _require_signatures(sock: socket.socket, key: bytes) -> None:
     """Make the kernel sign the socket's packets, and drop those without the signature.
 
     Prefix length 0 means: from every address.
     """
-    end.setsockopt(
+    sock.setsockopt(
         socket.IPPROTO_TCP,
         _TCP_MD5SIG_EXT,
         _MD5SIG.pack(socket.AF_INET, _FLAG_PREFIX, 0, len(key), 0, key),

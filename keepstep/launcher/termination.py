@@ -21,10 +21,10 @@ from keepstep.system.process_tree import list_descendants, read_process_state, s
 SHELLS = ("sh", "bash", "dash", "ash", "zsh", "ksh", "mksh", "fish", "busybox")
 # A process that reads from a pipe gets a second to end by itself after the last writer has ended.
 READER_POLLS = 20
-_BY_SIGTERM = (-signal.SIGTERM, 128 + signal.SIGTERM)
+_SIGTERM_EXIT_CODES = (-signal.SIGTERM, 128 + signal.SIGTERM)
 _NOT_EXECUTED = 0x40  # PF_FORKNOEXEC among the flags in /proc/<pid>/stat
 # Shells make background commands ignore both.
-_BACKGROUND = 1 << (signal.SIGINT - 1) | 1 << (signal.SIGQUIT - 1)
+_BACKGROUND_SIGNAL_MASK = 1 << (signal.SIGINT - 1) | 1 << (signal.SIGQUIT - 1)
 
 
 @dataclass(frozen=True)
@@ -60,11 +60,7 @@ def pids_to_signal(
 ) -> list[int]:
     """Return the processes that need SIGTERM now.
 
-    ``roots``: processes whose parents are gone. ``signaled``: those that already got it. A signaled
-    shell either dies at once, which makes its command a root, or has a trap that runs after its
-    command. So we signal that command too. We leave background commands to the trap, which runs at
-    once. A process that reads from a pipe must still receive the writer's last output, and ends by
-    itself afterwards.
+    ``roots`` are the processes whose parents are gone. ``signaled`` have already got it.
     """
     pids = []
     queue = list(roots)
@@ -73,11 +69,16 @@ def pids_to_signal(
         if process is None:
             continue
         others = (other for other in tree.values() if other.pid != process.pid)
-        if any(process.reads in other.writes for other in others):
+        has_living_writer = any(process.reads in other.writes for other in others)
+        if has_living_writer:
+            # It must still receive the writer's last output, and ends by itself afterwards.
             continue
         if process.pid not in signaled:
             pids.append(process.pid)
         elif process.is_shell:
+            # A signaled shell either dies at once, which makes its command a root, or has a trap
+            # that runs after its command. So we signal that command too. We leave background
+            # commands to the trap, which runs at once.
             queue += [
                 other.pid
                 for other in tree.values()
@@ -94,7 +95,7 @@ class RankTermination:
     code: int | None = None  # exit code of the root, once it has ended
     signaled: set[int] = field(default_factory=set)
     codes: list[int] = field(default_factory=list)  # exit codes of other signaled processes
-    # Per process that reads from a pipe without writers.
+    # By pid: for how many polls we have spared a process that reads from a pipe without writers.
     polls: dict[int, int] = field(default_factory=dict)
 
     def advance(self, orphans: Collection[int]) -> bool:
@@ -108,12 +109,13 @@ class RankTermination:
         pids = (pid for root_pid in roots for pid in (root_pid, *list_descendants(root_pid)))
         tree = {process.pid: process for process in map(read_process, pids) if process is not None}
         helpers = [pid for pid in roots if pid != self.root and pid in tree and tree[pid].is_helper]
-        others = [pid for pid in roots if pid not in helpers]
-        # No program is left that the helpers could work for.
-        if all(pid in tree and tree[pid].reads for pid in others):
+        programs = [pid for pid in roots if pid not in helpers]
+        # If only readers of pipes are left, no program remains that the helpers could work for.
+        if all(pid in tree and tree[pid].reads for pid in programs):
             for pid in helpers:
                 send_signal(pid, signal.SIGKILL)
-        for pid in pids_to_signal(others, tree, self.signaled):
+        for pid in pids_to_signal(programs, tree, self.signaled):
+            # Give a reader some time to end by itself.
             if tree[pid].reads is not None and self.polls.setdefault(pid, 0) < READER_POLLS:
                 self.polls[pid] += 1
                 continue
@@ -135,10 +137,10 @@ class RankTermination:
         instead.
         """
         assert self.code is not None
-        others = [code for code in self.codes if code not in _BY_SIGTERM]
-        if self.code not in _BY_SIGTERM or not others:
+        deliberate_codes = [code for code in self.codes if code not in _SIGTERM_EXIT_CODES]
+        if self.code not in _SIGTERM_EXIT_CODES or not deliberate_codes:
             return self.code
-        failures = [code for code in others if code != 0]
+        failures = [code for code in deliberate_codes if code != 0]
         return failures[0] if failures else 0
 
 
@@ -152,9 +154,9 @@ def read_process(pid: int) -> ProcessTreeEntry | None:
             status = dict(line.split(":", 1) for line in file)
     except OSError:
         return None
-    reads, *writes = (_pipe(pid, fd) for fd in range(3))
+    reads, *writes = (_pipe_name(pid, fd) for fd in range(3))
     ignored = int(status["SigIgn"], 16)
-    background = ignored & _BACKGROUND == _BACKGROUND
+    background = ignored & _BACKGROUND_SIGNAL_MASK == _BACKGROUND_SIGNAL_MASK
     return ProcessTreeEntry(
         pid,
         int(status["PPid"]),
@@ -166,7 +168,7 @@ def read_process(pid: int) -> ProcessTreeEntry | None:
     )
 
 
-def _pipe(pid: int, fd: int) -> str | None:
+def _pipe_name(pid: int, fd: int) -> str | None:
     with contextlib.suppress(OSError):
         target = os.readlink(f"/proc/{pid}/fd/{fd}")
         return target if target.startswith("pipe:") else None

@@ -47,17 +47,18 @@ class LibraryPatch:
 
     @property
     def is_on(self) -> bool:
-        return not self.optional or not (
-            self.has_failed or os.environ.get(OPTIONAL_PATCHES_VARIABLE) == "0"
-        )
+        if not self.optional:
+            return True
+        return not self.has_failed and os.environ.get(OPTIONAL_PATCHES_VARIABLE) != "0"
 
     def check(self, **owners: Any) -> None:
         """Raise PatchMismatch unless each object has what ``needs`` lists under its keyword."""
         for kind, owner in owners.items():
             for requirement in _REQUIREMENT.finditer(self.needs[kind]):
-                parameters = re.findall(r"\w+", requirement[2] or "")
-                if not _has_member(owner, requirement[1], parameters):
-                    raise self._mismatch(f"{kind}.{requirement[0]}")
+                path, parameter_list = requirement.groups()
+                parameters = re.findall(r"\w+", parameter_list or "")
+                if not _has_member(owner, path, parameters):
+                    raise self._make_mismatch_error(f"{kind}.{requirement.group()}")
 
     def fits(self, **owners: Any) -> bool:
         """Return whether ``check`` passes, for a caller that has a slower path."""
@@ -90,7 +91,8 @@ class LibraryPatch:
         result.
         """
         return self.decorate(
-            owner, **{name: partial(self._bind, wrapper) for name, wrapper in wrappers.items()}
+            owner,
+            **{name: partial(self._apply_wrapper, wrapper) for name, wrapper in wrappers.items()},
         )
 
     def decorate(self, owner: Any, **decorators: Callable[[Any], Any]) -> ExitStack:
@@ -133,15 +135,21 @@ class LibraryPatch:
     ) -> ExitStack:
         for name in decorators:
             if not hasattr(owner, name):
-                raise self._mismatch(name)
+                raise self._make_mismatch_error(name)
         return _set_all(
             owner,
             {name: _decorate(owner, name, decorator) for name, decorator in decorators.items()},
         )
 
-    def _bind(
+    def _apply_wrapper(
         self, wrapper: Callable[..., Any], original: Callable[..., Any]
     ) -> Callable[..., Any]:
+        """Return a replacement for ``original`` that calls ``wrapper``.
+
+        If the wrapper of an optional patch fails, the patch turns itself off, and the caller still
+        gets the result or the error of exactly one call of the original.
+        """
+
         @wraps(original)
         def patched(*args: Any, **options: Any) -> Any:
             if not self.optional:
@@ -159,7 +167,7 @@ class LibraryPatch:
 
         return patched
 
-    def _mismatch(self, missing: str) -> PatchMismatch:
+    def _make_mismatch_error(self, missing: str) -> PatchMismatch:
         library = self.name.partition(".")[0]
         version = getattr(sys.modules.get(library), "__version__", "in this version")
         return PatchMismatch(f"{library} {version} has no {missing}")
@@ -204,9 +212,10 @@ class _RecordedCall:
 
 
 def _has_member(owner: Any, path: str, parameters: list[str]) -> bool:
+    """Return whether ``owner`` has the dotted ``path``, and that takes all these parameters."""
     try:
-        found = attrgetter(path)(owner)
-        return not parameters or inspect.signature(found).parameters.keys() >= set(parameters)
+        member = attrgetter(path)(owner)
+        return not parameters or inspect.signature(member).parameters.keys() >= set(parameters)
     except (AttributeError, TypeError, ValueError):  # the last two: it has no signature
         return False
 
@@ -232,24 +241,25 @@ def _set_all(owner: Any, values: Mapping[str, Any]) -> ExitStack:
     """Set all of the attributes, or none."""
     with ExitStack() as undo:
         for name, value in values.items():
-            undo.callback(_put_back, owner, name, value, vars(owner).get(name, _ABSENT))
+            undo.callback(_restore_attribute, owner, name, value, vars(owner).get(name, _ABSENT))
             setattr(owner, name, value)
         return undo.pop_all()
 
 
-def _put_back(owner: Any, name: str, ours: Any, before: Any) -> None:
-    if vars(owner).get(name, _ABSENT) is not ours:
+def _restore_attribute(owner: Any, name: str, patched_value: Any, original_value: Any) -> None:
+    """Undo one patch of an attribute, unless other code has set the attribute since."""
+    if vars(owner).get(name, _ABSENT) is not patched_value:
         return
-    if before is _ABSENT:
+    if original_value is _ABSENT:
         delattr(owner, name)
     else:
-        setattr(owner, name, before)
+        setattr(owner, name, original_value)
 
 
 def limit_to_thread(wrapper: Callable[..., Any]) -> Callable[..., Any]:
-    """Make the wrapper of a class's method act only in the calling thread.
+    """Return a version of a method's wrapper that acts only in the calling thread.
 
-    Another one may run another training.
+    Other threads get the original method, because they may run another training.
     """
     thread = threading.current_thread()
 

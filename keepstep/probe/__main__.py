@@ -15,20 +15,19 @@ from keepstep.system.free_memory import free_bytes
 
 
 def main() -> None:
+    """Measure files, shared memory and the network, and log one probe for each node."""
     environment = read_environment()
     run = keepstep.start()
-    free = free_bytes(environment.shm or Path("/dev/shm"))
+    free_shm_bytes = free_bytes(environment.shm or Path("/dev/shm"))
     all_reduce = run._session.framework.open_all_reduce() if run.world_size > 1 else None
-    probe = replace(
-        measure_files(Path.cwd()) if run.rank == 0 else PreflightProbe(), ranks=run.world_size
-    )
+    probe = measure_files(Path.cwd()) if run.rank == 0 else PreflightProbe()
+    probe = replace(probe, ranks=run.world_size)
     if all_reduce:
         latency, bandwidth = measure_network(all_reduce, run.rank, run.world_size)
         probe = replace(probe, latency_seconds=latency, bus_bytes_per_second=bandwidth)
     if run.local_rank == 0:
-        os.write(
-            2, format_log_line(replace(probe, nodes=1, shared_memory_free_bytes=free)).encode()
-        )
+        probe = replace(probe, nodes=1, shared_memory_free_bytes=free_shm_bytes)
+        os.write(2, format_log_line(probe).encode())  # 2 is stderr
 
 
 if __name__ == "__main__":

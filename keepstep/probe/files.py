@@ -14,7 +14,7 @@ from time import perf_counter
 from keepstep.protocol.trial_facts import PreflightProbe
 
 INPUTS = "inputs"
-CODE = (
+CODE_SUFFIXES = (
     ".py",
     ".pyc",
     ".pyi",
@@ -35,21 +35,21 @@ CODE = (
 )
 WALK_S = 2.0
 READ_S = 1.0
-SAMPLED = 500  # files
-# Read at once, and from one file.
-CHUNK = 1 << 18
-MOST_BYTES = 1 << 25
+SAMPLED_FILES = 500
+CHUNK = 1 << 18  # bytes per read
+MOST_BYTES = 1 << 25  # we read at most so much of one file
 
 
 def measure_files(work: Path, walk_s: float = WALK_S) -> PreflightProbe:
-    """Return a ``PreflightProbe`` with the fields about files."""
+    """Count the data files in a job's folder for ``walk_s`` seconds, and time reading a sample."""
     deadline = perf_counter() + walk_s
     is_complete = True
     files: list[tuple[str, int]] = []
-    seen: set[tuple[int, int]] = set()
+    visited_inodes: set[tuple[int, int]] = set()
     for top, is_input in ((work / INPUTS, True), (work, False)):
-        for file in _walk(str(top), is_input, seen):
-            files += [file] if file else []
+        for file in _walk(str(top), is_input, visited_inodes):
+            if file:
+                files.append(file)
             if perf_counter() > deadline:
                 is_complete = False
                 break
@@ -59,68 +59,82 @@ def measure_files(work: Path, walk_s: float = WALK_S) -> PreflightProbe:
         total_bytes=sum(sizes),
         median_file_bytes=median_low(sizes) if sizes else None,
     )
-    per_file, per_byte = _read_speed(random.Random(0).sample(files, min(len(files), SAMPLED)))
+    files_per_second, bytes_per_second = _measure_read_speed(
+        random.Random(0).sample(files, min(len(files), SAMPLED_FILES))
+    )
     return replace(
         probe,
         walk_complete=is_complete,
-        read_files_per_second=per_file,
-        read_bytes_per_second=per_byte,
+        read_files_per_second=files_per_second,
+        read_bytes_per_second=bytes_per_second,
     )
 
 
-def _walk(top: str, is_input: bool, seen: set[tuple[int, int]]) -> Iterator[tuple[str, int] | None]:
-    """Yield (path, bytes) for each data file and None for any other entry, so that the caller can
-    stop at any time.
+def _walk(
+    top: str, is_input: bool, visited_inodes: set[tuple[int, int]]
+) -> Iterator[tuple[str, int] | None]:
+    """Yield (path, bytes) for each data file below ``top``, and None for any other entry.
+
+    The Nones let the caller stop at any time. With ``is_input``, code counts as data too.
     """
     folders = [top]
     while folders:
         yield None
         with contextlib.suppress(OSError):
-            status = os.stat(folder := folders.pop())
-            if (status.st_dev, status.st_ino) in seen or os.path.exists(
-                os.path.join(folder, "pyvenv.cfg")
-            ):
+            folder = folders.pop()
+            status = os.stat(folder)
+            inode = (status.st_dev, status.st_ino)
+            if inode in visited_inodes:  # inputs are links, and links may form a circle
                 continue
-            # Inputs are links, and links may form a circle.
-            seen.add((status.st_dev, status.st_ino))
+            if os.path.exists(os.path.join(folder, "pyvenv.cfg")):  # a virtual environment
+                continue
+            visited_inodes.add(inode)
             with os.scandir(folder) as entries:
                 for entry in entries:
-                    yield _visit(entry, is_input, folders)
+                    yield _visit_entry(entry, is_input, folders)
 
 
-def _visit(entry: os.DirEntry[str], is_input: bool, folders: list[str]) -> tuple[str, int] | None:
+def _visit_entry(
+    entry: os.DirEntry[str], is_input: bool, folders: list[str]
+) -> tuple[str, int] | None:
+    """Return (path, bytes) for a data file, and else None. Append a folder to ``folders``."""
     with contextlib.suppress(OSError):
         if entry.name.startswith("."):
             return None
         if entry.is_dir():
             folders.append(entry.path)
-        elif entry.is_file() and (is_input or not entry.name.endswith(CODE)):
+        elif entry.is_file() and (is_input or not entry.name.endswith(CODE_SUFFIXES)):
             return entry.path, entry.stat().st_size
     return None
 
 
-def _read_speed(files: Sequence[tuple[str, int]]) -> tuple[float | None, float | None]:
-    """Return files and bytes per second."""
-    begun = perf_counter()
-    count = 0.0
-    total = 0
+def _measure_read_speed(files: Sequence[tuple[str, int]]) -> tuple[float | None, float | None]:
+    """Read files for up to READ_S. Return files and bytes per second, or None for nothing read."""
+    started_at = perf_counter()
+    deadline = started_at + READ_S
+    files_read = 0.0  # a partly read file counts as a fraction
+    total_bytes = 0
     for path, size in files:
         with contextlib.suppress(OSError):
-            read = _read(path, begun + READ_S)
-            count, total = count + (min(1.0, read / size) if size else 1), total + read
-        if perf_counter() > begun + READ_S:
+            read_bytes = _read_uncached(path, deadline)
+            files_read += min(1.0, read_bytes / size) if size else 1
+            total_bytes += read_bytes
+        if perf_counter() > deadline:
             break
-    seconds = perf_counter() - begun
-    return (count / seconds if count else None), (total / seconds if total else None)
+    seconds = perf_counter() - started_at
+    files_per_second = files_read / seconds if files_read else None
+    bytes_per_second = total_bytes / seconds if total_bytes else None
+    return files_per_second, bytes_per_second
 
 
-def _read(path: str, deadline: float) -> int:
+def _read_uncached(path: str, deadline: float) -> int:
+    """Read a file until its end, MOST_BYTES or the deadline, and return the bytes read."""
     with open(path, "rb", buffering=0) as file:
-        # An earlier trial has filled the cache.
+        # Drop the file from the page cache, which an earlier trial has filled.
         os.posix_fadvise(file.fileno(), 0, MOST_BYTES, os.POSIX_FADV_DONTNEED)
-        read = 0
+        read_bytes = 0
         while chunk := file.read(CHUNK):
-            read += len(chunk)
-            if read >= MOST_BYTES or perf_counter() > deadline:
+            read_bytes += len(chunk)
+            if read_bytes >= MOST_BYTES or perf_counter() > deadline:
                 break
-        return read
+        return read_bytes

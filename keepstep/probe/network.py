@@ -23,12 +23,15 @@ LIMIT_S = 5.0  # no larger size begins after this
 def measure_network(all_reduce: AllReduce, rank: int, ranks: int) -> tuple[float, float | None]:
     """Return the latency in seconds, and the bus bandwidth in bytes per second.
 
-    That is None if the latency hides it.
+    The bandwidth is None if the latency hides it. All ranks must call this together.
     """
-    begun = perf_counter()
+    started_at = perf_counter()
 
-    def seconds_for(size: int, may_skip_below: float) -> tuple[float, bool]:
-        """Return the time of one all-reduce, and whether this size is the last."""
+    def time_all_reduce(size: int, long_enough_s: float) -> tuple[float, bool]:
+        """Return the seconds of one all-reduce of ``size`` bytes, and whether to stop at this size.
+
+        A size that takes less than ``long_enough_s`` is not worth repeating.
+        """
         run = all_reduce(np.zeros(size // 4, np.float32)).run
 
         def timed() -> float:
@@ -37,32 +40,36 @@ def measure_network(all_reduce: AllReduce, rank: int, ranks: int) -> tuple[float
             return perf_counter() - start
 
         run()  # compiles, connects, and brings the ranks in step
-        once, elapsed = np.median(
-            all_gather(all_reduce, rank, ranks, [timed(), perf_counter() - begun]), axis=0
-        )
-        if once < may_skip_below and elapsed < LIMIT_S:
-            return float(once), False
-        typical = median(timed() for _ in range(int(np.clip(REPEATING_S / once, 1, MOST_REPEATS))))
-        typical = float(np.median(all_gather(all_reduce, rank, ranks, [typical])))
-        # A single slow run may have been a hiccup.
-        return typical, typical >= may_skip_below or elapsed >= LIMIT_S
+        own_times = [timed(), perf_counter() - started_at]
+        once_s, elapsed_s = np.median(all_gather(all_reduce, rank, ranks, own_times), axis=0)
+        if once_s < long_enough_s and elapsed_s < LIMIT_S:
+            return float(once_s), False
+        repeats = int(np.clip(REPEATING_S / once_s, 1, MOST_REPEATS))
+        own_median_s = median(timed() for _ in range(repeats))
+        typical_s = float(np.median(all_gather(all_reduce, rank, ranks, [own_median_s])))
+        # Decide again, because the single slow run may have been a hiccup.
+        return typical_s, typical_s >= long_enough_s or elapsed_s >= LIMIT_S
 
-    latency, _ = seconds_for(4, 0.0)
+    latency, _ = time_all_reduce(size=4, long_enough_s=0.0)
     for size in SIZES:
-        seconds, is_last = seconds_for(
-            size, 0.0 if size == SIZES[-1] else latency + max(latency, LONG_ENOUGH_S)
-        )
+        long_enough_s = 0.0 if size == SIZES[-1] else latency + max(latency, LONG_ENOUGH_S)
+        seconds, is_last = time_all_reduce(size, long_enough_s)
         if is_last:
             break
-    return latency, size * 2 * (ranks - 1) / ranks / (
-        seconds - latency
-    ) if seconds >= 2 * latency else None
+    if seconds >= 2 * latency:
+        # In a ring all-reduce, each rank sends so many bytes.
+        bus_bytes = size * 2 * (ranks - 1) / ranks
+        return latency, bus_bytes / (seconds - latency)
+    return latency, None
 
 
 def all_gather(
     all_reduce: AllReduce, rank: int, ranks: int, own: Sequence[float]
 ) -> list[list[float]]:
-    """Return the numbers of all ranks, with the precision of float32."""
+    """Return the ``own`` numbers of all ranks, with the precision of float32.
+
+    Each rank fills its row of a table of zeros, and the all-reduce sums up the tables.
+    """
     table = np.zeros((ranks, len(own)), np.float32)
     table[rank] = own
     run, read = all_reduce(table.ravel())

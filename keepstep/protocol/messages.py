@@ -230,13 +230,15 @@ def decode_message(data: bytes, expected: type[M]) -> M:
 
 
 def decode_untrusted(data: bytes, expected: type[M]) -> M:
-    """Like ``decode_message``, for a message from the job's runtime."""
+    """Like ``decode_message``, but validate the fields, because the job's runtime sent them."""
     kind, fields = _parse_message(data, expected)
-    message: M = sanitize(kind, fields, kind.__name__)[0]
+    message: M
+    message, _ = sanitize(kind, fields, kind.__name__)
     return message
 
 
 def _parse_message(data: bytes, expected: type[M]) -> tuple[type[M], dict[str, Any]]:
+    """Return the class of a message, which must be a subclass of ``expected``, and its fields."""
     parts = parse_json(data, "the message")
     if not isinstance(parts, list) or list(map(type, parts)) != [int, str, dict]:
         raise ValueError("the message is not a list of version, name and fields")

@@ -55,9 +55,7 @@ class NodeFiles:
         return self.shm / f"inbox-{rank}-{slot}"
 
     def restore_pending(self) -> Path:
-        """While this file exists, the snapshots to restore are not complete and verified on all
-        nodes.
-        """
+        """Exists until the snapshots to restore are complete and verified on all nodes."""
         return self.shm / "restore-pending"
 
     def pieces(self) -> Path:
@@ -79,9 +77,11 @@ class NodeFiles:
         return self.shm / f"collective-{rank}.ask"
 
     def verdict(self) -> Path:
+        """The agent's verdict on which step of its ranks' snapshots is safe."""
         return self.shm / "verdict"
 
     def bell(self) -> Path:
+        """A pipe with which ranks wake their agent when a snapshot is complete."""
         return self.shm / "bell"
 
     def separate_replicas(self) -> Path:
@@ -121,6 +121,7 @@ class NodeFiles:
         return self.shm / "slots-replaced"
 
     def sketch(self, rank: int | str, slot: int | str) -> Path:
+        """A summary of the step after a snapshot, with which a resume is verified."""
         return self.shm / f"sketch-{rank}-{slot}"
 
     def verification(self, rank: int) -> Path:
@@ -139,12 +140,14 @@ class NodeFiles:
         return self.shm / f"note-{reason}-{key}"
 
     def metrics(self, generation: int | str, is_last_rank: bool = False) -> Path:
-        return self.shm / f"metrics-{generation}{'-last' * is_last_rank}"
+        suffix = "-last" if is_last_rank else ""
+        return self.shm / f"metrics-{generation}{suffix}"
 
     def collective_answer(self, rank: int) -> Path:
         return self.shm / f"collective-{rank}.json"
 
     def claim(self, rank: int) -> Path:
+        """A process locks bytes of this file to claim the rank for itself."""
         return self.shm / f"claim-{rank}"
 
     def journal_lock(self) -> Path:
@@ -158,6 +161,7 @@ class NodeFiles:
         return self.shm / f"launch-{rank}-{generation}-{outer_launch}.lock"
 
     def stages(self, rank: int) -> Path:
+        """What a process hands over about its stages to the next process of the same rank."""
         return self.shm / f"stages-{rank}.json"
 
     def finished_stage(self, key: str) -> Path:
@@ -182,12 +186,15 @@ def read_rank_file(file: Path, limit: int = MAX_FILE_BYTES) -> bytes:
 
 def read_rank_json(file: Path, kind: Any) -> Any:
     """Return the valid parts of a rank's JSON file as a ``kind``. Raises OSError, ValueError."""
-    return sanitize(kind, parse_json(read_rank_file(file), "the file"), "the file")[0]
+    parsed = parse_json(read_rank_file(file), "the file")
+    value, _ = sanitize(kind, parsed, "the file")
+    return value
 
 
 def open_owned_file(file: Path | str, flags: int) -> int:
-    """Like ``os.open``, but refuse a link or another user's file: after a cleaning, that user can
-    take our folder's name.
+    """Like ``os.open``, but refuse a link or another user's file.
+
+    Once a cleanup has removed our folder, another user can create one with its name.
     """
     opened = os.open(file, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
     if os.fstat(opened).st_uid != os.geteuid():

@@ -54,18 +54,19 @@ def leave_note(shm: Path, rank: int, reason: EventReason, key: str, text: str) -
     If shared memory is full or gone, training continues without the event.
     """
     name = NodeFiles(shm).note(reason, f"{zlib.crc32(key.encode()):08x}").name
-    fresh = shm / f".{name}.{rank}"
+    draft = shm / f".{name}.{rank}"
     with contextlib.suppress(OSError):
-        fresh.write_text(json.dumps([rank, reason, text]))
+        draft.write_text(json.dumps([rank, reason, text]))
+        # Unlike a rename, a link fails if the note exists. So the first note stays.
         with contextlib.suppress(FileExistsError):
-            os.link(fresh, shm / name)
-        fresh.unlink()
+            os.link(draft, shm / name)
+        draft.unlink()
 
 
 def read_notes(shm: Path, known: Collection[str]) -> dict[str, RankNote]:
-    """Return the notes by name, except for the ``known`` names.
+    """Return the new notes by file name. ``known`` has the names that were read before.
 
-    A note that breaks a rule becomes one that says so.
+    An unreadable or forbidden note, or one too many, is replaced by a note that says so.
     """
     try:
         names = [name for name in filter(_NAME.match, os.listdir(shm)) if name not in known]
@@ -73,32 +74,36 @@ def read_notes(shm: Path, known: Collection[str]) -> dict[str, RankNote]:
         return {}
     if not names:
         return {}
-    found = {}
+    notes = {}
     counts = Counter(map(_parse_reason, known))
     for name in sorted(names):
         reason = _parse_reason(name)
         if counts[reason] < MAX_PER_REASON:
-            found[name] = _read_note(shm / name, reason)
+            notes[name] = _read_note(shm / name, reason)
         elif counts[reason] == MAX_PER_REASON:
-            found[name] = _describe_refusal(
+            notes[name] = _describe_refusal(
                 f"its node has {MAX_PER_REASON} notes with that reason, and takes no more"
             )
         counts[reason] += 1
-    return found
+    return notes
 
 
 def _parse_reason(name: str) -> str | None:
     """Return the reason in a note's name; None if a rank may not give it."""
-    reason = name.split("-")[1]
+    reason = name.split("-")[1]  # the name is note-REASON-KEY
     return reason if reason in NOTE_REASONS else None
 
 
-def _read_note(file: Path, reason: str | None) -> RankNote:
+def _read_note(file: Path, allowed_reason: str | None) -> RankNote:
+    """Read a note, which must give the reason that ``_parse_reason`` has found in its name."""
     try:
         note: RankNote = read_rank_json(file, RankNote)
     except (OSError, ValueError):
         return _describe_refusal("it cannot be read")
-    return note if note[1] == reason else _describe_refusal("a rank may not give its reason")
+    _, stated_reason, _ = note
+    if stated_reason != allowed_reason:
+        return _describe_refusal("a rank may not give its reason")
+    return note
 
 
 def _describe_refusal(why: str) -> RankNote:

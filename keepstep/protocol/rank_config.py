@@ -43,7 +43,8 @@ class RestoreConfig:
     world_size: int | None = None  # if another number of ranks took the snapshots
     # For the state of ``start_from``: where the files that it names may be.
     source_folders: list[str] | None = None
-    # Of a newer state that is held, while the steps up to it are repeated to verify the resume.
+    # The step of a newer state, which is kept while the steps up to it are repeated to verify the
+    # resume.
     newest_step: int | None = None
 
 
@@ -92,27 +93,25 @@ class RankConfig:
         return self.shm is not None or self.place.world_size > 1
 
     def variables(self) -> dict[str, str]:
-        """Return the variables from which ``read_environment`` builds this config again, except for
-        ``master``.
-        """
+        """Return this config, except ``master``, as variables for ``read_environment``."""
         env = {f"KEEPSTEP_{name.upper()}": str(value) for name, value in asdict(self.place).items()}
         for name, variable in _VARIABLES.items():
             value = getattr(self, name)
-            text = (
-                variable.for_none
-                if value is None
-                else json.dumps(vars(value))
-                if is_dataclass(value)
-                else str(value)
-            )
+            if value is None:
+                text = variable.for_none
+            elif is_dataclass(value):
+                text = json.dumps(vars(value))
+            else:
+                text = str(value)
             if text is not None:
                 env[variable.name] = text
         return env
 
 
 def read_environment(env: Mapping[str, str] = os.environ) -> RankConfig:
-    """Read ``env``. Raises BadEnvironment naming the variable."""
-    prefix = "KEEPSTEP_" if env.get(_VARIABLES["shm"].name) else ""
+    """Return the rank's settings from ``env``. Raises BadEnvironment naming the variable."""
+    is_under_keepstep = bool(env.get(_VARIABLES["shm"].name))
+    prefix = "KEEPSTEP_" if is_under_keepstep else ""  # otherwise, read torchrun's variables
     place = RankPosition(
         rank=_read_number(env, f"{prefix}RANK", 0),
         world_size=_read_number(env, f"{prefix}WORLD_SIZE", 1),
@@ -125,11 +124,9 @@ def read_environment(env: Mapping[str, str] = os.environ) -> RankConfig:
             f"{prefix}RANK is {place.rank}, but must be below {prefix}WORLD_SIZE, "
             f"which is {place.world_size}"
         )
-    master = (
-        (env["MASTER_ADDR"], _read_number(env, "MASTER_PORT", 0))
-        if prefix and "MASTER_ADDR" in env
-        else None
-    )
+    master = None
+    if is_under_keepstep and "MASTER_ADDR" in env:
+        master = (env["MASTER_ADDR"], _read_number(env, "MASTER_PORT", 0))
     return RankConfig(
         place, master=master, **{name: variable.read(env) for name, variable in _VARIABLES.items()}
     )
@@ -141,17 +138,17 @@ def background_bytes(env: Mapping[str, str] = os.environ) -> int | None:
     The user may set it. Raises BadEnvironment.
     """
     megabytes = _EnvironmentVariable(
-        BACKGROUND_VARIABLE, _parse_whole_number, f'{_WHOLE}, or "never"', for_none="never"
+        BACKGROUND_VARIABLE, _parse_whole_number, f'{_WHOLE_NUMBER}, or "never"', for_none="never"
     ).read(env)
-    return (
-        None
-        if env.get(BACKGROUND_VARIABLE) == "never"
-        else (BACKGROUND_MB if megabytes is None else megabytes) * 10**6
-    )
+    if env.get(BACKGROUND_VARIABLE) == "never":
+        return None
+    return (BACKGROUND_MB if megabytes is None else megabytes) * 10**6
 
 
 def _read_number(env: Mapping[str, str], name: str, default: int) -> int:
-    value: int = _EnvironmentVariable(name, _parse_whole_number, _WHOLE, default=default).read(env)
+    value: int = _EnvironmentVariable(
+        name, _parse_whole_number, _WHOLE_NUMBER, default=default
+    ).read(env)
     return value
 
 
@@ -193,19 +190,22 @@ ARRAY_VARIABLE = "KEEPSTEP_ARRAY_INDEX"
 # torchrun's variables for this rank as JSON, for a launch tool inside the job's command.
 TORCHRUN_VARIABLE = "KEEPSTEP_TORCHRUN"
 LAUNCH_VARIABLE = "KEEPSTEP_LAUNCH"  # tells the runs of such tools apart
-_WHOLE = "a whole number, 0 or more"
+_WHOLE_NUMBER = "a whole number, 0 or more"
 _VARIABLES = {  # by field of RankConfig
     "framework": _EnvironmentVariable("KEEPSTEP_FRAMEWORK"),
     "strategy": _EnvironmentVariable("KEEPSTEP_STRATEGY", for_none=""),
     "devices": _EnvironmentVariable(
-        "KEEPSTEP_DEVICES", lambda text: _parse_whole_number(text) or None, _WHOLE
+        "KEEPSTEP_DEVICES", lambda text: _parse_whole_number(text) or None, _WHOLE_NUMBER
     ),
     "shm": _EnvironmentVariable("KEEPSTEP_SHM", Path),
     "every_steps": _EnvironmentVariable(
-        "KEEPSTEP_EVERY_STEPS", lambda text: _parse_whole_number(text) or None, _WHOLE, for_none=""
+        "KEEPSTEP_EVERY_STEPS",
+        lambda text: _parse_whole_number(text) or None,
+        _WHOLE_NUMBER,
+        for_none="",
     ),
     "snapshot_every": _EnvironmentVariable(
-        "KEEPSTEP_SNAPSHOT_EVERY", _parse_whole_number, _WHOLE, for_none="auto"
+        "KEEPSTEP_SNAPSHOT_EVERY", _parse_whole_number, _WHOLE_NUMBER, for_none="auto"
     ),
     "restore": _EnvironmentVariable(
         "KEEPSTEP_RESTORE",
@@ -219,10 +219,10 @@ _VARIABLES = {  # by field of RankConfig
         "KEEPSTEP_NEIGHBOR", lambda text: PeerAddress(**json.loads(text))
     ),
     "full_world_size": _EnvironmentVariable(
-        "KEEPSTEP_FULL_WORLD_SIZE", _parse_whole_number, _WHOLE, default=0
+        "KEEPSTEP_FULL_WORLD_SIZE", _parse_whole_number, _WHOLE_NUMBER, default=0
     ),
     "role": _EnvironmentVariable("KEEPSTEP_ROLE"),
-    "stop_at": _EnvironmentVariable(STOP_VARIABLE, _parse_whole_number, _WHOLE),
+    "stop_at": _EnvironmentVariable(STOP_VARIABLE, _parse_whole_number, _WHOLE_NUMBER),
     "min_protection": _EnvironmentVariable(
         "KEEPSTEP_MIN_PROTECTION", ProtectionLevel, default=ProtectionLevel.NONE
     ),

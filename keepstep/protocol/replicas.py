@@ -18,7 +18,8 @@ from keepstep.compat import StrEnum
 from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_atomically
 from keepstep.protocol.sanitizing import ValueLimits
 
-# Of each stage. Local SGD cannot average at both, because they have no common divisor.
+# Replicas are compared at these steps of each stage. Local SGD cannot average at both, because they
+# have no common divisor.
 EARLY_STEPS = (3, 10)
 KEPT_DIGESTS = 5  # two of the first steps, a pinned step, the first separate one, and the last one
 ArrayDigests = dict[Annotated[str, ValueLimits(300)], int]  # by path, in the order of the state
@@ -51,14 +52,15 @@ RankDigests = tuple[tuple[ReplicaDigest, tuple[int, ...]], ...]  # each digest w
 
 
 def digest_bytes(data: Any) -> int:
-    return xxhash.xxh3_64_intdigest(data) >> 11  # JSON carries 53 bits
+    return xxhash.xxh3_64_intdigest(data) >> 11  # keep the 53 bits that JSON carries exactly
 
 
 def group_ranks(pairs: Iterable[tuple[ReplicaDigest, int]]) -> RankDigests:
-    found: dict[ReplicaDigest, tuple[int, ...]] = {}
+    """Group (digest, rank) pairs into each distinct digest with its ranks."""
+    ranks_by_digest: dict[ReplicaDigest, tuple[int, ...]] = {}
     for digest, rank in pairs:
-        found[digest] = (*found.get(digest, ()), rank)
-    return tuple(found.items())
+        ranks_by_digest[digest] = (*ranks_by_digest.get(digest, ()), rank)
+    return tuple(ranks_by_digest.items())
 
 
 def read_digests(shm: Path, rank: int) -> tuple[ReplicaDigest, ...]:

@@ -46,7 +46,7 @@ class StepTimes:
     steps: int
     seconds: float
     data_wait: float | None = None
-    # That computing did not hide, including the wait for slower ranks.
+    # The communication that did not overlap with computing, including the wait for slower ranks.
     communication: float | None = None
     checkpoint: float = 0.0  # snapshots and the phase "save"
     between_steps: float = 0.0  # the phase "eval"

@@ -1,5 +1,6 @@
-"""How a node's ranks and their agent talk about rounds: the agent leaves its verdict in a file, and
-ranks ring a bell, which is a pipe.
+"""How a node's ranks and their agent talk about rounds, which make a large snapshot safe.
+
+The agent leaves its verdict in a file, and ranks ring a bell, which is a pipe.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ class RoundVerdict:
     """
 
     safe: int = 0  # all ranks have this step; 0: none yet
-    agreed: int = 0  # likewise; newer than ``safe`` while its parity is computed
+    agreed: int = 0  # all ranks have this step too; it is ahead of ``safe`` until it has parity
     next: int = 1  # the first step that may still become safe
 
     @property
@@ -36,18 +37,19 @@ class RoundFiles:
     """The files through which a node's ranks and their agent coordinate rounds."""
 
     def __init__(self, shm: Path) -> None:
-        self._verdict = NodeFiles(shm).verdict()
-        self._bell = NodeFiles(shm).bell()
-        self._verdict_name = os.fsencode(self._verdict)  # small states look for it at each step
+        self._verdict_path = NodeFiles(shm).verdict()
+        self._bell_path = NodeFiles(shm).bell()
+        # Encode it once, because a rank with a small state looks for the file at each step.
+        self._encoded_verdict_path = os.fsencode(self._verdict_path)
 
     def verdict(self) -> RoundVerdict | None:
         """Return the agent's verdict, or None until the first round begins."""
-        if not os.access(self._verdict_name, os.F_OK):
+        if not os.access(self._encoded_verdict_path, os.F_OK):
             return None
         try:
-            # A snapshot asks several times, and ``open`` takes far longer.
-            file = os.open(self._verdict_name, os.O_RDONLY)
-        except FileNotFoundError:  # a cleaner was faster
+            # Each snapshot reads this several times, and the built-in ``open`` is far slower.
+            file = os.open(self._encoded_verdict_path, os.O_RDONLY)
+        except FileNotFoundError:  # a cleaner of shared memory has just removed it
             return None
         try:
             return RoundVerdict(*map(int, os.read(file, 256).split()))
@@ -56,18 +58,18 @@ class RoundFiles:
 
     def publish(self, verdict: RoundVerdict) -> None:
         """Write the verdict for the ranks. Raises OSError."""
-        write_atomically(self._verdict, b"%d %d %d" % astuple(verdict))
+        write_atomically(self._verdict_path, b"%d %d %d" % astuple(verdict))
 
     @property
     def has_bell(self) -> bool:
         """Whether an agent runs rounds once a rank rings."""
-        return self._bell.exists()
+        return self._bell_path.exists()
 
     def ring(self) -> None:
         """Wake the agent, because a snapshot is complete. It never blocks."""
         with contextlib.suppress(OSError):
-            # As a reader too, to avoid SIGPIPE.
-            bell = os.open(self._bell, os.O_RDWR | os.O_NONBLOCK)
+            # Open it for reading too, so that the write cannot cause SIGPIPE.
+            bell = os.open(self._bell_path, os.O_RDWR | os.O_NONBLOCK)
             try:
                 os.write(bell, b"!")
             finally:
@@ -75,10 +77,10 @@ class RoundFiles:
 
     def install_bell(self) -> int:
         """Return the file from which the agent reads the rings. Raises OSError."""
-        os.mkfifo(self._bell, 0o600)
-        return os.open(self._bell, os.O_RDWR)
+        os.mkfifo(self._bell_path, 0o600)
+        return os.open(self._bell_path, os.O_RDWR)
 
     def clear(self) -> None:
         """Remove what an earlier generation has left. Call it while no rank runs."""
-        self._verdict.unlink(missing_ok=True)
-        self._bell.unlink(missing_ok=True)
+        self._verdict_path.unlink(missing_ok=True)
+        self._bell_path.unlink(missing_ok=True)

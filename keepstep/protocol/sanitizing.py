@@ -23,8 +23,9 @@ CUT_MARK = " [cut]"
 
 @dataclass(frozen=True)
 class ValueLimits:
-    """For ``Annotated``: the range of a number, or the greatest length of a text or a
-    collection.
+    """Limits for a type in ``Annotated``.
+
+    They give the range of a number, or (``high``) the greatest length of a text or a collection.
     """
 
     high: float
@@ -43,11 +44,10 @@ Sanitizer = Callable[[Any, Problems], Any]
 
 
 def sanitize(kind: Any, value: Any, name: str) -> tuple[Any, Problems]:
-    """Return ``value`` as a valid ``kind``, and what was left out.
-
-    Raises ValueError if nothing is left.
+    """Return ``value`` as a valid instance of the type ``kind``, and a list of what was left out.
 
     ``value`` may also be parsed JSON. Problems and errors call it ``name``, and never quote it.
+    Raises ValueError if nothing is left.
     """
     problems: Problems = []
     return _build_sanitizer(kind, name)(value, problems), problems
@@ -75,19 +75,27 @@ def escape_text(text: str) -> str:
 
 @cache
 def _build_sanitizer(kind: Any, name: str, limits: ValueLimits | None = None) -> Sanitizer:
+    """Return a function that makes a value fit the type annotation ``kind``.
+
+    That function takes the value and a list, to which it adds what it has left out. It raises
+    ValueError if nothing is left. Its messages call the value ``name``.
+    """
     origin = get_origin(kind)
-    inner = get_args(kind)
+    type_arguments = get_args(kind)
     if origin is Annotated:
-        return _build_sanitizer(
-            inner[0], name, next((note for note in inner if isinstance(note, ValueLimits)), None)
+        base_type, *notes = type_arguments
+        declared_limits = next((note for note in notes if isinstance(note, ValueLimits)), None)
+        return _build_sanitizer(base_type, name, declared_limits)
+    if len(type_arguments) == 2 and type_arguments[1] is NoneType:  # X | None
+        sanitize_present = _build_sanitizer(type_arguments[0], name)
+        return lambda value, problems: None if value is None else sanitize_present(value, problems)
+    if origin is tuple and type_arguments[-1] is not Ellipsis:  # a tuple of fixed length
+        return partial(
+            _sanitize_tuple, name, [_build_sanitizer(part, name) for part in type_arguments]
         )
-    if len(inner) == 2 and inner[1] is NoneType:
-        required = _build_sanitizer(inner[0], name)
-        return lambda value, problems: None if value is None else required(value, problems)
-    if origin is tuple and inner[-1] is not Ellipsis:
-        return partial(_sanitize_tuple, name, [_build_sanitizer(part, name) for part in inner])
     if origin in (tuple, list, frozenset, dict):
-        item = tuple.__class_getitem__(inner) if origin is dict else inner[0]
+        # An item of a dict is a tuple[key type, value type].
+        item = tuple.__class_getitem__(type_arguments) if origin is dict else type_arguments[0]
         return partial(
             _sanitize_collection, name, origin, limits or _COLLECTION, _build_sanitizer(item, name)
         )
@@ -106,6 +114,10 @@ def _build_sanitizer(kind: Any, name: str, limits: ValueLimits | None = None) ->
 
 
 def _build_record_sanitizer(kind: Any, name: str) -> Sanitizer:
+    """Return the sanitizer for the dataclass ``kind``. It takes an instance or a dict.
+
+    A bad field gets its default. If it has none, the whole record is refused.
+    """
     hints = get_type_hints(kind, include_extras=True)
     sanitizers = {
         field.name: _build_sanitizer(hints[field.name], f"{name}.{field.name}")
@@ -136,9 +148,16 @@ def _build_record_sanitizer(kind: Any, name: str) -> Sanitizer:
 
 
 def _sanitize_collection(
-    name: str, kind: type, limits: ValueLimits, sanitizer: Sanitizer, value: Any, problems: Problems
+    name: str,
+    kind: type,
+    limits: ValueLimits,
+    sanitize_item: Sanitizer,
+    value: Any,
+    problems: Problems,
 ) -> Any:
-    if not isinstance(value, dict if kind is dict else (tuple, list, set, frozenset)):
+    """Return a ``kind`` with the valid items of ``value``. If it has too many, keep the last."""
+    accepted_types = (dict,) if kind is dict else (tuple, list, set, frozenset)
+    if not isinstance(value, accepted_types):
         raise ValueError(f"{name} is not a collection")
     items = list(value.items() if isinstance(value, dict) else value)
     if len(items) > limits.high:
@@ -146,7 +165,7 @@ def _sanitize_collection(
     valid = []
     for item in items[-int(limits.high) :]:  # the newest come last
         try:
-            valid.append(sanitizer(item, problems))
+            valid.append(sanitize_item(item, problems))
         except ValueError as error:
             problems.append(str(error))
     return kind(valid)

@@ -30,14 +30,14 @@ RING = 64  # number of recent steps kept with their times
 MAX_STEP = MAX_INTEGER
 unix_time = time.time  # a reference, in case the script replaces time.time
 
-_METRICS = tuple[dict[str, MetricValue], dict[str, int]]
-_ALL_FINITE = b", {}]"  # the end of the metrics' text
+_METRICS_TYPE = tuple[dict[str, MetricValue], dict[str, int]]
+_ALL_FINITE = b", {}]"  # how the metrics' JSON ends if none has been NaN or infinite
 _PHASES = tuple(RankPhase)
 _WORD = struct.Struct("<Q")
 _TIME = struct.Struct("<d")
 _STEP = struct.Struct("<Qdd")  # step, time of its end, seconds in announced phases before it
 _TIMES = struct.Struct("<QQ6d")  # step, then the fields of StepTimes with NaN for None
-# Offsets
+# The byte offsets of the fields.
 _AT_MAGIC = 0
 _AT_GENERATION = 8
 _AT_PID = 16
@@ -48,26 +48,28 @@ _AT_LOADED_AT = 48
 _AT_RESTORED = 56
 _AT_RESTORED_AT = 64
 _AT_STARTED_AT = 72
-_AT_ATTACHED = 80
-_AT_REQUEST = 88
+_AT_TRAINING_THREAD = 80
+_AT_CHECKPOINT_REQUEST = 88
 _AT_FIRST_STEP_AT = 96
 _AT_FAILED_AT = 104
-_AT_NONFINITE = 112
-_AT_LONGEST = 120
-_AT_PAUSE = 128
+_AT_NONFINITE_SINCE = 112
+_AT_LONGEST_PAUSE = 120
+_AT_PAUSE_REQUEST = 128
 _AT_ELASTIC = 136
-_AT_TRACE = 144
+_AT_TRACE_REQUEST = 144
 _AT_PROGRESS = 152
 _AT_RING = 160
 # Also a ring, so that a kill while writing leaves the last step's entry intact.
 _AT_TIMES = _AT_RING + RING * _STEP.size
-_AT_METRICS = _AT_TIMES + RING * _TIMES.size  # sequence, length, text
+_AT_METRICS_SEQUENCE = _AT_TIMES + RING * _TIMES.size  # odd while the rank writes
+_AT_METRICS_LENGTH = _AT_METRICS_SEQUENCE + 8
+_AT_METRICS_TEXT = _AT_METRICS_SEQUENCE + 16
 _AT_UNASKED = SIZE - 16
 _AT_LEFT_TRAINER = SIZE - 8
 _AT_TERMINATED = SIZE - 24
 _AT_FINITE_STEP = SIZE - 32
 _AT_NAN_STEP = SIZE - 40
-_METRICS_CAPACITY = _AT_NAN_STEP - _AT_METRICS - 16
+_METRICS_CAPACITY = _AT_NAN_STEP - _AT_METRICS_TEXT
 
 
 @dataclass(frozen=True)
@@ -132,22 +134,19 @@ class StatusPage:
 
         It replaces an older one by rename, which does not disturb readers of the old file.
         """
-        fresh = path.with_name(f"{path.name}.{pid}.new")
-        with open(fresh, "w+b") as file:
+        draft = path.with_name(f"{path.name}.{pid}.new")
+        with open(draft, "w+b") as file:
             # So that a full /dev/shm raises here instead of causing SIGBUS later.
             os.posix_fallocate(file.fileno(), 0, SIZE)
             status_page = cls(mmap.mmap(file.fileno(), SIZE))
         now = unix_time()
-        for at, value in (
-            (_AT_GENERATION, generation),
-            (_AT_PID, pid),
-            (_AT_PHASE, _PHASES.index(RankPhase.START)),
-        ):
-            status_page._put(at, value)
-        for at in (_AT_PHASE_AT, _AT_STARTED_AT):
-            status_page._put_time(at, now)
-        status_page._put(_AT_MAGIC, MAGIC)
-        os.replace(fresh, path)
+        status_page._put_word(_AT_GENERATION, generation)
+        status_page._put_word(_AT_PID, pid)
+        status_page._put_word(_AT_PHASE, _PHASES.index(RankPhase.START))
+        status_page._put_time(_AT_PHASE_AT, now)
+        status_page._put_time(_AT_STARTED_AT, now)
+        status_page._put_word(_AT_MAGIC, MAGIC)
+        os.replace(draft, path)
         return status_page
 
     @classmethod
@@ -160,7 +159,7 @@ class StatusPage:
             if os.fstat(file.fileno()).st_size != SIZE:
                 raise ValueError(f"{path} is not a status page: wrong size")
             status_page = cls(mmap.mmap(file.fileno(), SIZE))
-        if status_page._get(_AT_MAGIC) != MAGIC:
+        if status_page._get_word(_AT_MAGIC) != MAGIC:
             raise ValueError(f"{path} is not a status page: wrong magic number")
         return status_page
 
@@ -177,60 +176,66 @@ class StatusPage:
 
     def attach(self) -> None:
         """Record that the script reports its steps, and that the calling thread trains."""
-        self._put(_AT_ATTACHED, threading.get_native_id())
-        self._put(_AT_LEFT_TRAINER, 0)
+        self._put_word(_AT_TRAINING_THREAD, threading.get_native_id())
+        self._put_word(_AT_LEFT_TRAINER, 0)
 
     def mark_unasked(self) -> None:
-        """Record that a trainer's callback has joined the job, and not the script."""
-        self._put(_AT_UNASKED, 1)
+        """Record that a trainer's callback has started the run, without a call by the script."""
+        self._put_word(_AT_UNASKED, 1)
 
     def mark_terminated(self) -> None:
-        """Record that KeepStep or a trainer has caught SIGTERM, so exit code 0 does not mean that
-        training has finished.
+        """Record that KeepStep or a trainer has caught SIGTERM.
+
+        Exit code 0 then does not mean that training has finished.
         """
-        self._put(_AT_TERMINATED, 1)
+        self._put_word(_AT_TERMINATED, 1)
 
     def mark_weights(self, step: int, is_ruined: bool) -> None:
-        """Record the newest step whose sampled weights were valid, and the first of the newest
-        series in which they were NaN.
+        """Record whether a sample of the weights after ``step`` was ruined by NaN.
+
+        The page keeps the newest step with valid weights, and the first step of the newest series
+        with NaN.
         """
         if not is_ruined:
-            self._put(_AT_FINITE_STEP, step)
+            self._put_word(_AT_FINITE_STEP, step)
         elif not self.nan_since:
-            # A step may have two samples.
-            self._put(_AT_FINITE_STEP, min(self._get(_AT_FINITE_STEP), max(0, step - 1)))
-            self._put(_AT_NAN_STEP, step)
+            # An earlier sample of this very step may have been valid. It no longer counts.
+            previous_step = max(0, step - 1)
+            self._put_word(_AT_FINITE_STEP, min(self._get_word(_AT_FINITE_STEP), previous_step))
+            self._put_word(_AT_NAN_STEP, step)
 
     @property
     def nan_since(self) -> int:
         """The step since which the weights are NaN; 0 if they are not."""
-        step = self._get(_AT_NAN_STEP)
-        return step if step > self._get(_AT_FINITE_STEP) else 0
+        step = self._get_word(_AT_NAN_STEP)
+        return step if step > self._get_word(_AT_FINITE_STEP) else 0
 
     def leave_trainer(self) -> None:
-        """Record that a script without KeepStep's calls does other work than training, until the
-        next ``attach`` or ``detach``.
+        """Record that a trainer has returned to a script that makes no KeepStep calls itself.
+
+        The script does other work than training until the next ``attach`` or ``detach``.
         """
-        self._put(_AT_LEFT_TRAINER, 1)
+        self._put_word(_AT_LEFT_TRAINER, 1)
 
     def detach(self) -> None:
         """Record that the script no longer reports its steps."""
-        self._put(_AT_ATTACHED, 0)
-        self._put(_AT_LEFT_TRAINER, 0)
+        self._put_word(_AT_TRAINING_THREAD, 0)
+        self._put_word(_AT_LEFT_TRAINER, 0)
 
     def progress(self) -> None:
         """Count a piece of work between two steps."""
-        self._put(_AT_PROGRESS, self._get(_AT_PROGRESS) + 1)
+        self._put_word(_AT_PROGRESS, self._get_word(_AT_PROGRESS) + 1)
 
     def phase(self, phase: RankPhase) -> None:
+        """Record that the rank enters ``phase`` now, and when it asks for its first state."""
         self._put_time(_AT_PHASE_AT, unix_time())
-        self._put(_AT_PHASE, _PHASES.index(phase))
-        if phase is RankPhase.RESTORE and not self._get(_AT_RESTORED_AT):
+        self._put_word(_AT_PHASE, _PHASES.index(phase))
+        if phase is RankPhase.RESTORE and not self._get_word(_AT_RESTORED_AT):
             self._put_time(_AT_LOADED_AT, unix_time())
 
     def restored(self, step: int) -> None:
         """Record that the state of ``step`` was restored; 0 if training starts from scratch."""
-        self._put(_AT_RESTORED, step)
+        self._put_word(_AT_RESTORED, step)
         self._put_time(_AT_RESTORED_AT, unix_time())
 
     def forget_restored(self) -> None:
@@ -238,27 +243,28 @@ class StatusPage:
         self._put_time(_AT_RESTORED_AT, 0.0)
 
     def allow_resize(self, elastic: bool) -> None:
-        self._put(_AT_ELASTIC, elastic)
+        self._put_word(_AT_ELASTIC, elastic)
 
     def times(self, step: int, values: Sequence[float]) -> None:
         """Record the stopwatch's values. Readers see them after ``finish_step``."""
         _TIMES.pack_into(self._memory, _AT_TIMES + (step % RING) * _TIMES.size, step, *values)
 
     def finish_step(self, step: int, at: float, phases_s: float = 0.0) -> None:
-        """Record that ``step`` ended at Unix time ``at``, with ``phases_s`` seconds in announced
-        phases since the previous step.
+        """Record that ``step`` ended at Unix time ``at``.
+
+        ``phases_s``: the seconds in announced phases, such as "eval", since the previous step.
         """
-        before = self._get(_AT_STEP)
+        previous_step = self._get_word(_AT_STEP)
         _STEP.pack_into(self._memory, _AT_RING + (step % RING) * _STEP.size, step, at, phases_s)
-        if before:
-            pause = (
-                at - _TIME.unpack_from(self._memory, _AT_RING + (before % RING) * _STEP.size + 8)[0]
-            )
-            if pause > self._get_time(_AT_LONGEST):
-                self._put_time(_AT_LONGEST, pause)
+        if previous_step:
+            previous_entry = _AT_RING + (previous_step % RING) * _STEP.size
+            _, previous_at, _ = _STEP.unpack_from(self._memory, previous_entry)
+            pause = at - previous_at
+            if pause > self._get_time(_AT_LONGEST_PAUSE):
+                self._put_time(_AT_LONGEST_PAUSE, pause)
         if not self._get_time(_AT_FIRST_STEP_AT):
             self._put_time(_AT_FIRST_STEP_AT, at)
-        self._put(_AT_STEP, step)
+        self._put_word(_AT_STEP, step)
 
     def failed(self) -> None:
         """Record that the script raised an exception and is exiting."""
@@ -267,56 +273,59 @@ class StatusPage:
     def metrics(
         self, values: dict[str, float], nonfinite: dict[str, int] | None = None, since: int = 0
     ) -> None:
-        """Publish the newest metrics. Raises ValueError if they do not fit."""
+        """Publish the newest metrics. Raises ValueError if they do not fit.
+
+        ``nonfinite`` and ``since`` become ``nonfinite`` and ``nonfinite_since`` of ``StatusView``.
+        """
         text = _metrics_text(values, nonfinite or {})
-        self._put(_AT_NONFINITE, since)
+        self._put_word(_AT_NONFINITE_SINCE, since)
         if len(text) > _METRICS_CAPACITY:
             raise ValueError(
                 f"metrics: {len(text)} bytes as JSON, but the limit is {_METRICS_CAPACITY}. "
                 "Pass fewer values to run.step"
             )
-        sequence = self._get(_AT_METRICS)
-        self._put(_AT_METRICS, sequence + 1)  # odd while writing
-        self._put(_AT_METRICS + 8, len(text))
-        self._memory[_AT_METRICS + 16 : _AT_METRICS + 16 + len(text)] = text
-        self._put(_AT_METRICS, sequence + 2)
+        sequence = self._get_word(_AT_METRICS_SEQUENCE)
+        self._put_word(_AT_METRICS_SEQUENCE, sequence + 1)  # odd while writing
+        self._put_word(_AT_METRICS_LENGTH, len(text))
+        self._memory[_AT_METRICS_TEXT : _AT_METRICS_TEXT + len(text)] = text
+        self._put_word(_AT_METRICS_SEQUENCE, sequence + 2)
 
     @property
     def step(self) -> int:
         """The newest finished step, or 0."""
-        return min(MAX_STEP, self._get(_AT_STEP))
+        return min(MAX_STEP, self._get_word(_AT_STEP))
 
     @property
     def checkpoint_request(self) -> int:
         """The step whose snapshot the agent wants pinned, or 0."""
-        return self._get(_AT_REQUEST)
+        return self._get_word(_AT_CHECKPOINT_REQUEST)
 
     @checkpoint_request.setter
     def checkpoint_request(self, step: int) -> None:
-        self._put(_AT_REQUEST, step)
+        self._put_word(_AT_CHECKPOINT_REQUEST, step)
 
     @property
     def pause_request(self) -> int:
         """The step after which the rank should take a snapshot and wait, or 0."""
-        return self._get(_AT_PAUSE)
+        return self._get_word(_AT_PAUSE_REQUEST)
 
     @pause_request.setter
     def pause_request(self, step: int) -> None:
-        self._put(_AT_PAUSE, step)
+        self._put_word(_AT_PAUSE_REQUEST, step)
 
     @property
     def trace_request(self) -> bool:
         """Whether the agent waits for a trace. The rank clears it."""
-        return bool(self._memory[_AT_TRACE])
+        return bool(self._memory[_AT_TRACE_REQUEST])
 
     @trace_request.setter
     def trace_request(self, wanted: bool) -> None:
-        self._memory[_AT_TRACE] = wanted
+        self._memory[_AT_TRACE_REQUEST] = wanted
 
     @property
     def batches(self) -> int:
         """What ``progress`` has counted."""
-        return self._get(_AT_PROGRESS)
+        return self._get_word(_AT_PROGRESS)
 
     def read_outline(self) -> tuple[object, ...]:
         """Return a value that stays the same while the rank only finishes batches and steps.
@@ -324,116 +333,131 @@ class StatusPage:
         It costs far less than ``read``.
         """
         memory = self._memory
-        text = memory[
-            _AT_METRICS + 16 : _AT_METRICS + 16 + min(self._get(_AT_METRICS + 8), _METRICS_CAPACITY)
-        ]
+        length = min(self._get_word(_AT_METRICS_LENGTH), _METRICS_CAPACITY)
+        text = memory[_AT_METRICS_TEXT : _AT_METRICS_TEXT + length]
+        # The slices skip the fields that an ordinary step changes. New metrics count only once one
+        # has been NaN or infinite.
         return (
             memory[:_AT_STEP],
-            memory[_AT_LOADED_AT:_AT_LONGEST],
-            memory[_AT_PAUSE:_AT_PROGRESS],
+            memory[_AT_LOADED_AT:_AT_LONGEST_PAUSE],
+            memory[_AT_PAUSE_REQUEST:_AT_PROGRESS],
             memory[_AT_TERMINATED:],
             self.nan_since,
-            None if text.endswith(_ALL_FINITE) else self._get(_AT_METRICS),
+            None if text.endswith(_ALL_FINITE) else self._get_word(_AT_METRICS_SEQUENCE),
         )
 
     def read(self) -> StatusView:
         """Return the current contents. Raises ValueError if a value is impossible."""
-        step = self._step(_AT_STEP)
+        step = self._read_step(_AT_STEP)
         times = self._read_times(step)
         metrics, nonfinite, problem = self._read_metrics()
-        ring = [_STEP.unpack_from(self._memory, _AT_RING + i * _STEP.size) for i in range(RING)]
-        found = sorted(
-            entry
-            for entry in ring
-            if 0 < entry[0] <= step and 0 <= entry[1] < LATEST_TIME and abs(entry[2]) < LATEST_TIME
+        recent = self._read_recent_steps(newest_step=step)
+        steps = tuple((number, at) for number, at, _ in recent)
+        gaps = tuple(
+            max(0.0, later_at - earlier_at - phases_s)
+            for (_, earlier_at, _), (_, later_at, phases_s) in pairwise(recent)
         )
-        steps = tuple((s, at) for s, at, _ in found)
         return StatusView(
-            generation=self._get(_AT_GENERATION),
-            pid=self._get(_AT_PID),
-            phase=self._phase(),
+            generation=self._get_word(_AT_GENERATION),
+            pid=self._get_word(_AT_PID),
+            phase=self._read_phase(),
             phase_at=self._get_time(_AT_PHASE_AT),
             step=step,
             step_at=steps[-1][1] if steps else None,
             steps=steps,
-            gaps=tuple(
-                max(0.0, later[1] - earlier[1] - later[2]) for earlier, later in pairwise(found)
-            ),
-            longest_pause=self._get_time(_AT_LONGEST),
+            gaps=gaps,
+            longest_pause=self._get_time(_AT_LONGEST_PAUSE),
             started_at=self._get_time(_AT_STARTED_AT),
             first_step_at=self._get_time(_AT_FIRST_STEP_AT) or None,
-            restored=self._step(_AT_RESTORED),
+            restored=self._read_step(_AT_RESTORED),
             restored_at=self._get_time(_AT_RESTORED_AT) or None,
             failed_at=self._get_time(_AT_FAILED_AT) or None,
-            reports_steps=bool(self._get(_AT_ATTACHED)),
+            reports_steps=bool(self._get_word(_AT_TRAINING_THREAD)),
             metrics=metrics,
             nonfinite=nonfinite,
-            nonfinite_since=self._step(_AT_NONFINITE),
-            elastic=bool(self._get(_AT_ELASTIC)),
+            nonfinite_since=self._read_step(_AT_NONFINITE_SINCE),
+            elastic=bool(self._get_word(_AT_ELASTIC)),
             times=times,
-            thread=self._get(_AT_ATTACHED),
-            progress=self._get(_AT_PROGRESS),
+            thread=self._get_word(_AT_TRAINING_THREAD),
+            progress=self._get_word(_AT_PROGRESS),
             loaded_at=self._get_time(_AT_LOADED_AT) or None,
             problem=problem,
-            has_left_trainer=bool(self._get(_AT_LEFT_TRAINER)),
-            is_unasked=bool(self._get(_AT_UNASKED)),
-            is_terminated=bool(self._get(_AT_TERMINATED)),
-            finite_step=self._step(_AT_FINITE_STEP),
-            nan_step=self._step(_AT_NAN_STEP),
+            has_left_trainer=bool(self._get_word(_AT_LEFT_TRAINER)),
+            is_unasked=bool(self._get_word(_AT_UNASKED)),
+            is_terminated=bool(self._get_word(_AT_TERMINATED)),
+            finite_step=self._read_step(_AT_FINITE_STEP),
+            nan_step=self._read_step(_AT_NAN_STEP),
         )
 
-    def _phase(self) -> RankPhase:
-        number = self._get(_AT_PHASE)
+    def _read_recent_steps(self, newest_step: int) -> list[tuple[int, float, float]]:
+        """Return (step, Unix time, seconds in phases) for the valid entries, oldest first."""
+        ring = [_STEP.unpack_from(self._memory, _AT_RING + i * _STEP.size) for i in range(RING)]
+        return sorted(
+            (step, at, phases_s)
+            for step, at, phases_s in ring
+            if 0 < step <= newest_step and 0 <= at < LATEST_TIME and abs(phases_s) < LATEST_TIME
+        )
+
+    def _read_phase(self) -> RankPhase:
+        number = self._get_word(_AT_PHASE)
         if number >= len(_PHASES):
             raise ValueError(f"invalid phase number {number}")
         return _PHASES[number]
 
-    def _step(self, at: int) -> int:
-        step = self._get(at)
+    def _read_step(self, offset: int) -> int:
+        step = self._get_word(offset)
         if step > MAX_STEP:
             raise ValueError(f"invalid step {step}")
         return step
 
     def _read_times(self, step: int) -> StepTimes | None:
-        found, steps, seconds, data_wait, communication, *rest = _TIMES.unpack_from(
-            self._memory, _AT_TIMES + (step % RING) * _TIMES.size
+        """Return the stopwatch's values up to ``step``, or None if the ring has no valid ones."""
+        entry_step, step_count, seconds, data_wait, communication, *other_parts = (
+            _TIMES.unpack_from(self._memory, _AT_TIMES + (step % RING) * _TIMES.size)
         )
-        data_wait, communication = (
-            None if math.isnan(value) else value for value in (data_wait, communication)
-        )
-        valid = steps < step == found and all(
-            0 <= (value or 0) < LATEST_TIME for value in (seconds, data_wait, communication, *rest)
-        )
-        return StepTimes(steps, seconds, data_wait, communication, *rest) if valid else None
+        # The count leaves out the first step, so it must be below the step's number.
+        if entry_step != step or step_count >= step:
+            return None
+        data_wait = None if math.isnan(data_wait) else data_wait
+        communication = None if math.isnan(communication) else communication
+        durations = (seconds, data_wait, communication, *other_parts)
+        if not all(0 <= (value or 0) < LATEST_TIME for value in durations):
+            return None
+        return StepTimes(step_count, *durations)
 
     def _read_metrics(self) -> tuple[dict[str, float], dict[str, int], str | None]:
-        before = self._get(_AT_METRICS)
-        length = self._get(_AT_METRICS + 8)
-        if before % 2 or not 0 < length <= _METRICS_CAPACITY:
+        """Return the fields ``metrics``, ``nonfinite`` and ``problem`` of ``StatusView``.
+
+        They are empty if the rank writes them at this moment.
+        """
+        sequence = self._get_word(_AT_METRICS_SEQUENCE)
+        length = self._get_word(_AT_METRICS_LENGTH)
+        is_being_written = sequence % 2 == 1
+        if is_being_written or not 0 < length <= _METRICS_CAPACITY:
             return {}, {}, None
-        text = bytes(self._memory[_AT_METRICS + 16 : _AT_METRICS + 16 + length])
-        if self._get(_AT_METRICS) != before:
+        text = bytes(self._memory[_AT_METRICS_TEXT : _AT_METRICS_TEXT + length])
+        if self._get_word(_AT_METRICS_SEQUENCE) != sequence:
             return {}, {}, None
         try:
             (values, nonfinite), problems = sanitize(
-                _METRICS, parse_json(text, "a metric"), "a metric"
+                _METRICS_TYPE, parse_json(text, "a metric"), "a metric"
             )
         except ValueError as error:
             return {}, {}, str(error)
         return values, nonfinite, next(iter(problems), None)
 
-    def _put(self, at: int, value: int) -> None:
-        _WORD.pack_into(self._memory, at, value)
+    def _put_word(self, offset: int, value: int) -> None:
+        _WORD.pack_into(self._memory, offset, value)
 
-    def _get(self, at: int) -> int:
-        value: int = _WORD.unpack_from(self._memory, at)[0]
+    def _get_word(self, offset: int) -> int:
+        value: int = _WORD.unpack_from(self._memory, offset)[0]
         return value
 
-    def _put_time(self, at: int, value: float) -> None:
-        _TIME.pack_into(self._memory, at, value)
+    def _put_time(self, offset: int, value: float) -> None:
+        _TIME.pack_into(self._memory, offset, value)
 
-    def _get_time(self, at: int) -> float:
-        value: float = _TIME.unpack_from(self._memory, at)[0]
+    def _get_time(self, offset: int) -> float:
+        value: float = _TIME.unpack_from(self._memory, offset)[0]
         if not 0 <= value < LATEST_TIME:
             raise ValueError(f"invalid time {value}")
         return value

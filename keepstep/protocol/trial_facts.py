@@ -66,18 +66,15 @@ class PreflightProbe:
 
 def format_log_line(record: TrialFacts | PreflightProbe) -> str:
     """Return the log line, with its newline."""
-    return (
-        (FACTS_MARK if isinstance(record, TrialFacts) else PROBE_MARK)
-        + json.dumps(asdict(record))
-        + "\n"
-    )
+    mark = FACTS_MARK if isinstance(record, TrialFacts) else PROBE_MARK
+    return f"{mark}{json.dumps(asdict(record))}\n"
 
 
 def read_facts(log: str) -> TrialFacts:
     """Return the last facts in ``log``. Without any, every field is None."""
-    record = next(_records(log, FACTS_MARK), {})
+    record = next(_iter_records(log, FACTS_MARK), {})
     return TrialFacts(
-        **{field.name: _count(record.get(field.name)) or None for field in fields(TrialFacts)}
+        **{field.name: _as_count(record.get(field.name)) or None for field in fields(TrialFacts)}
     )
 
 
@@ -86,44 +83,47 @@ def read_probe(log: str) -> PreflightProbe | None:
 
     Times, rates, ``ranks`` and ``nodes`` are above 0 or None.
     """
-    record = next(_records(log, PROBE_MARK), None)
+    record = next(_iter_records(log, PROBE_MARK), None)
     if record is None:
         return None
     return PreflightProbe(
-        ranks=_count(record.get("ranks")) or None,
-        nodes=_count(record.get("nodes")) or None,
-        bus_bytes_per_second=_positive(record.get("bus_bytes_per_second")),
-        latency_seconds=_positive(record.get("latency_seconds")),
-        files=_count(record.get("files")),
-        total_bytes=_count(record.get("total_bytes")),
-        median_file_bytes=_count(record.get("median_file_bytes")),
+        ranks=_as_count(record.get("ranks")) or None,
+        nodes=_as_count(record.get("nodes")) or None,
+        bus_bytes_per_second=_as_positive_float(record.get("bus_bytes_per_second")),
+        latency_seconds=_as_positive_float(record.get("latency_seconds")),
+        files=_as_count(record.get("files")),
+        total_bytes=_as_count(record.get("total_bytes")),
+        median_file_bytes=_as_count(record.get("median_file_bytes")),
         walk_complete=record.get("walk_complete") is True,
-        read_files_per_second=_positive(record.get("read_files_per_second")),
-        read_bytes_per_second=_positive(record.get("read_bytes_per_second")),
-        shared_memory_free_bytes=_count(record.get("shared_memory_free_bytes")),
+        read_files_per_second=_as_positive_float(record.get("read_files_per_second")),
+        read_bytes_per_second=_as_positive_float(record.get("read_bytes_per_second")),
+        shared_memory_free_bytes=_as_count(record.get("shared_memory_free_bytes")),
     )
 
 
 def combine_probes(logs: Mapping[tuple[int, int], str], nodes: int) -> PreflightProbe:
-    """Return the result of rank 0, with the least free memory of all ``nodes``.
+    """Return the probe's result of rank 0, with the least free shared memory of all ``nodes``.
 
-    ``logs`` are by (generation, rank).
+    ``logs`` are by (generation, rank), and the newest generation counts. The free memory is None
+    unless all nodes have reported.
     """
     by_rank = {rank: probe for (_, rank), log in sorted(logs.items()) if (probe := read_probe(log))}
-    # In release 0.2, rank 0 reports for all.
-    reported = sum(probe.nodes or 0 for probe in by_rank.values())
-    free = (
+    # Each result stands for one node, except in release 0.2, where rank 0 reports for all.
+    reported_nodes = sum(probe.nodes or 0 for probe in by_rank.values())
+    free_bytes = (
         probe.shared_memory_free_bytes
         for probe in by_rank.values()
         if probe.shared_memory_free_bytes is not None
     )
-    least = min(free, default=None) if reported >= nodes else None
+    least_free_bytes = min(free_bytes, default=None) if reported_nodes >= nodes else None
     return replace(
-        by_rank.get(0, PreflightProbe()), nodes=reported or None, shared_memory_free_bytes=least
+        by_rank.get(0, PreflightProbe()),
+        nodes=reported_nodes or None,
+        shared_memory_free_bytes=least_free_bytes,
     )
 
 
-def _records(log: str, mark: str) -> Iterator[dict[str, Any]]:
+def _iter_records(log: str, mark: str) -> Iterator[dict[str, Any]]:
     """Yield the JSON objects that follow ``mark``, newest first.
 
     Other output, such as a progress bar, may share their line.
@@ -138,11 +138,11 @@ def _records(log: str, mark: str) -> Iterator[dict[str, Any]]:
             continue
 
 
-def _count(value: Any) -> int | None:
+def _as_count(value: Any) -> int | None:
     return value if type(value) is int and 0 <= value < LARGEST_NUMBER else None
 
 
-def _positive(value: Any) -> float | None:
+def _as_positive_float(value: Any) -> float | None:
     return (
         float(value)
         if type(value) in (int, float) and 1 / LARGEST_NUMBER < value < LARGEST_NUMBER

@@ -21,8 +21,8 @@ from keepstep.compat import StrEnum
 from keepstep.protocol.node_files import NodeFiles, read_rank_file, read_rank_json
 from keepstep.protocol.sanitizing import ValueLimits, parse_json, sanitize
 
-# For the three snapshots that a rank may hold, the one that it is taking, and its newest
-# checkpoint.
+# A rank keeps sketches for the three snapshots that it may hold, for the one that it is taking, and
+# for its newest checkpoint.
 RANK_SLOTS = 5
 DELIVERED_SLOT = RANK_SLOTS  # an agent fills it from storage or from another node
 MAX_DETAIL = 600  # characters
@@ -92,10 +92,11 @@ def parse_sketch(data: bytes) -> SketchFile | None:
         content = data[_PREFIX.size : _PREFIX.size + size]
         if xxhash.xxh3_64_intdigest(content) != checksum:
             return None
-        header, _, body = content.partition(b"\n")
-        return SketchFile(
-            sanitize(SketchHeader, parse_json(header, "the sketch"), "the sketch")[0], body
+        header_json, _, body = content.partition(b"\n")
+        header, _problems = sanitize(
+            SketchHeader, parse_json(header_json, "the sketch"), "the sketch"
         )
+        return SketchFile(header, body)
     except (struct.error, ValueError):
         return None
 
@@ -112,10 +113,10 @@ def read_sketches(shm: Path, rank: int) -> dict[int, SketchFile]:
 
     Of two for one step, that of the later generation counts.
     """
-    found = filter(None, (read_sketch(shm, rank, slot) for slot in range(DELIVERED_SLOT + 1)))
+    sketches = filter(None, (read_sketch(shm, rank, slot) for slot in range(DELIVERED_SLOT + 1)))
     return {
         sketch.header.base_step: sketch
-        for sketch in sorted(found, key=lambda sketch: sketch.header.generation)
+        for sketch in sorted(sketches, key=lambda sketch: sketch.header.generation)
     }
 
 

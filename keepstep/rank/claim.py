@@ -44,67 +44,76 @@ RIVAL = ProtectionReport(
     "Run them in turn, or use a sweep",
 )
 # The numbers of the locks. Each has one byte per generation in the claim file.
-_RANK = 0
-_UNASKED = 1
-_FIRST_COMMAND = 2
+_RANK_LOCK = 0
+_TRAINER_LOCK = 1  # its holder has claimed the rank for a trainer, without a call by the script
+_FIRST_COMMAND_LOCK = 2
 _GENERATION_BITS = 24
 _COMMAND_DIGITS = 9
-_holder: int | None = None  # pid; a fork inherits the file, but not the lock
+_claim_holder_pid: int | None = None  # a fork inherits the file, but not the lock
 _has_started = False
 
 
 def claim_rank(environment: RankConfig) -> ProtectionReport | None:
-    """Claim the rank for this process, or return why it is not that rank.
+    """Claim the rank's saved state for this process, because the script has asked for it.
 
-    Raises NestedLauncher if another script has a claim.
+    Return None if that works, or a report on why this process trains without snapshots. Raises
+    NestedLauncher if another script has claimed the rank in the same way.
     """
-    global _has_started, _holder
+    global _has_started, _claim_holder_pid
     if environment.shm is None:
         return None
     _has_started = True
-    mismatch = find_rank_mismatch(environment.place, os.environ, _process_group())
-    if _lock(environment, _RANK, is_shared=mismatch is not None):
-        _holder = os.getpid()
+    mismatch = find_rank_mismatch(environment.place, os.environ, _torch_rank_and_size())
+    # The processes of another launcher get no snapshots, so they may all share the lock.
+    if _try_lock(environment, _RANK_LOCK, is_shared=mismatch is not None):
+        _claim_holder_pid = os.getpid()
         return mismatch
-    if _lock(environment, _UNASKED, is_shared=True):
+    is_held_by_trainer = not _try_lock(environment, _TRAINER_LOCK, is_shared=True)
+    if not is_held_by_trainer:
         refuse_launcher(environment, _SECOND_PROCESS.format(environment.place.rank))
     return RIVAL
 
 
 def claim_unasked(environment: RankConfig) -> bool:
-    """Claim the rank for a trainer. Return False if another process has it."""
-    global _holder
-    if _lock(environment, _RANK):
-        _lock(environment, _UNASKED)
-        _holder = os.getpid()
+    """Claim the rank for a trainer whose script makes no KeepStep calls.
+
+    Return False if another process has it.
+    """
+    global _claim_holder_pid
+    if _try_lock(environment, _RANK_LOCK):
+        _try_lock(environment, _TRAINER_LOCK)
+        _claim_holder_pid = os.getpid()
     return holds_claim()
 
 
 def claim_command(environment: RankConfig, command: str) -> bool:
     """Claim a command's hash. Return False if another running process of this rank has it."""
-    return _lock(environment, _FIRST_COMMAND + int(command[:_COMMAND_DIGITS], 16))
+    return _try_lock(environment, _FIRST_COMMAND_LOCK + int(command[:_COMMAND_DIGITS], 16))
 
 
 def holds_claim() -> bool:
-    return _holder == os.getpid()
+    return _claim_holder_pid == os.getpid()
 
 
 def is_worker() -> bool:
     """Whether this is a worker of multiprocessing that trains by itself, without a claim."""
     is_child = multiprocessing.parent_process() is not None
-    return is_child and not holds_claim() and _process_group() is None
+    return is_child and not holds_claim() and _torch_rank_and_size() is None
 
 
 def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
-    """Return why a trainer in this process must not claim the rank. None if it may."""
+    """Return why a trainer in this process must not claim the rank, or None if it may.
+
+    It must not if another launcher, multiprocessing or another training has started this process.
+    """
     if environment.shm is None:
         return None
-    mismatch = find_rank_mismatch(environment.place, os.environ, _process_group())
+    mismatch = find_rank_mismatch(environment.place, os.environ, _torch_rank_and_size())
     if mismatch:
         return mismatch
     if holds_claim():
         return None
-    # After a restart, another worker could get its state.
+    # A worker of multiprocessing must not save: after a restart, another one could get its state.
     if multiprocessing.parent_process() is not None:
         return ProtectionReport(
             ProtectionLevel.NONE,
@@ -113,7 +122,8 @@ def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
         )
     path = NodeFiles(environment.shm).status_page(environment.place.rank)
     with contextlib.suppress(OSError), contextlib.closing(StatusPage.open(path)) as page:
-        if os.getpid() in list_descendants(page.read().thread):
+        training_thread = page.read().thread
+        if os.getpid() in list_descendants(training_thread):
             return ProtectionReport(
                 ProtectionLevel.NONE,
                 "Another training has started this process",
@@ -145,7 +155,7 @@ def has_joined() -> bool:
     """Whether this process has called ``keepstep.start`` or joined a process group."""
     jax_distributed = sys.modules.get("keepstep.frameworks.jax.distributed")
     jax_has_joined = getattr(jax_distributed, "has_joined", lambda: False)()
-    return _has_started or _process_group() is not None or bool(jax_has_joined)
+    return _has_started or _torch_rank_and_size() is not None or bool(jax_has_joined)
 
 
 def find_rank_mismatch(
@@ -159,11 +169,12 @@ def find_rank_mismatch(
     if group:
         rank, world_size = group
     else:
-        rank = _number(env, "RANK", place.rank)
-        world_size = _number(env, "WORLD_SIZE", place.world_size)
-    per_node = _number(env, "LOCAL_WORLD_SIZE", place.local_world_size)
+        rank = _read_number(env, "RANK", place.rank)
+        world_size = _read_number(env, "WORLD_SIZE", place.world_size)
+    per_node = _read_number(env, "LOCAL_WORLD_SIZE", place.local_world_size)
     if (rank, world_size, per_node) == (place.rank, place.world_size, place.local_world_size):
         return None
+    # If only the group's size differs, derive from it how many ranks per node to suggest.
     if per_node == place.local_world_size:
         per_node = max(1, world_size * place.local_world_size // place.world_size)
     ranks = "1 rank" if place.world_size == 1 else f"{place.world_size} ranks"
@@ -177,19 +188,20 @@ def find_rank_mismatch(
     )
 
 
-def _process_group() -> tuple[int, int] | None:
+def _torch_rank_and_size() -> tuple[int, int] | None:
+    """Return (rank, world size) if this process has joined a torch process group, else None."""
     dist = sys.modules.get("torch.distributed")
     if dist is None or not dist.is_available() or not dist.is_initialized():
         return None
     return dist.get_rank(), dist.get_world_size()
 
 
-def _number(env: Mapping[str, str], name: str, default: int) -> int:
+def _read_number(env: Mapping[str, str], name: str, default: int) -> int:
     text = env.get(name, "")
     return int(text) if re.fullmatch(r"\d+", text) else default
 
 
-def _lock(environment: RankConfig, number: int, is_shared: bool = False) -> bool:
+def _try_lock(environment: RankConfig, number: int, is_shared: bool = False) -> bool:
     """Take a lock that lasts until this process ends.
 
     Return False if another running process of this rank and generation has it.
@@ -198,9 +210,10 @@ def _lock(environment: RankConfig, number: int, is_shared: bool = False) -> bool
 
     assert environment.shm is not None
     file = _open_once(NodeFiles(environment.shm).claim(environment.place.rank))
-    byte = (number << _GENERATION_BITS) + environment.place.generation
+    offset = (number << _GENERATION_BITS) + environment.place.generation
+    mode = fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX
     try:
-        fcntl.lockf(file, (fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX) | fcntl.LOCK_NB, 1, byte)
+        fcntl.lockf(file, mode | fcntl.LOCK_NB, 1, offset)  # it locks one byte
     except BlockingIOError:
         return False
     return True

@@ -29,18 +29,20 @@ _TWIN = "twin"
 
 
 def claim_for_trainer(environment: RankConfig) -> bool:
-    """Claim the rank, or return False if this process is a rival.
+    """Claim the rank's snapshots for a trainer in this process. Return False for a rival.
 
-    A process with a saved state waits for its turn.
+    A rival is a concurrent training that goes without snapshots. A process that has a saved state
+    waits for its turn instead.
     """
     if environment.shm is None or holds_claim():
         return True
     key = find_caller().key
-    if not claim_command(environment, key.command):
+    if not claim_command(environment, key.command):  # another process runs the same command
         _leave_mark(_TWIN, key.command)
-    if _wait_with_state(environment, key):
+    if _wait_for_rank_if_state_saved(environment, key):
         return True
-    has_pending_stages = bool(_read_pending(environment))
+    has_pending_stages = bool(_read_pending_stages(environment))
+    # The saved stages may belong to a concurrent training that has not asked for them yet.
     is_reserved = has_pending_stages and (has_secondary_trainings() or _runs_beside_same_program())
     if is_reserved or is_secondary_training() or not claim_unasked(environment):
         mark_secondary_training()
@@ -48,10 +50,10 @@ def claim_for_trainer(environment: RankConfig) -> bool:
     return True
 
 
-def _wait_with_state(environment: RankConfig, key: StageKey) -> bool:
+def _wait_for_rank_if_state_saved(environment: RankConfig, key: StageKey) -> bool:
     """Claim the rank as soon as it is free. Return False if this process has no saved state."""
     is_announced = False
-    while any(_is_own(key, saved) for saved in _read_pending(environment)):
+    while any(_is_own_saved_stage(key, saved) for saved in _read_pending_stages(environment)):
         if claim_unasked(environment):
             return True
         if not is_announced:
@@ -65,14 +67,22 @@ def _wait_with_state(environment: RankConfig, key: StageKey) -> bool:
     return False
 
 
-def _is_own(key: StageKey, saved: StageKey) -> bool:
+def _is_own_saved_stage(key: StageKey, saved: StageKey) -> bool:
+    """Return whether the stage ``saved`` belongs to this process, whose key is ``key``.
+
+    The same command suffices, unless several processes have run it. Then the details must match.
+    """
     if key.command != saved.command:
         return False
     return key.details == saved.details or not _has_mark(_TWIN, key.command)
 
 
-def _read_pending(environment: RankConfig) -> list[StageKey]:
-    if environment.place.world_size > 1:  # each rank would decide for itself
+def _read_pending_stages(environment: RankConfig) -> list[StageKey]:
+    """Return the keys of the saved stages that still wait to be restored.
+
+    With several ranks, return none, because each rank would decide for itself.
+    """
+    if environment.place.world_size > 1:
         return []
     try:
         return read_pending_keys(environment)
@@ -81,9 +91,10 @@ def _read_pending(environment: RankConfig) -> list[StageKey]:
 
 
 def _runs_beside_same_program() -> bool:
-    """Whether the rank runs this program in another process too.
+    """Return whether another process of this rank runs the same program.
 
-    Marks are missing in a retry, and after an early failure.
+    This finds rivals that have left no mark, as in a retry or after an early failure. Our own
+    ancestors and descendants do not count.
     """
     own_pid = os.getpid()
     descendants = list_descendants(own_pid)
@@ -104,10 +115,12 @@ def mark_secondary_training() -> None:
 
 
 def has_secondary_trainings() -> bool:
+    """Return whether any training of this job has gone without snapshots as a rival."""
     return _has_mark(_RIVAL, "*")
 
 
 def is_secondary_training() -> bool:
+    """Return whether this process's command has been a rival before, and so must stay one."""
     if holds_claim():
         return False
     return has_secondary_trainings() and _has_mark(_RIVAL, find_caller().key.command)
@@ -115,6 +128,7 @@ def is_secondary_training() -> bool:
 
 def has_twin() -> bool:
     """Whether a restart could take another process's checkpoints for those of this one."""
+    # Look for any mark first, which spares most processes the search for their caller.
     return _has_mark(_TWIN, "*") and _has_mark(_TWIN, find_caller().key.command)
 
 

@@ -51,7 +51,8 @@ END_NOT_SAVED = (
 class RankSession:
     """Begins and ends a rank's stages, pauses it, and saves the last step when the script ends.
 
-    Each stage gets a new ``stage`` and new ``snapshots``, so don't keep them.
+    A stage is one training, from one ``run.restore`` to the next. Each gets a new ``stage`` and new
+    ``snapshots``, so don't keep them. To "step down" is to train on without snapshots.
     """
 
     def __init__(self, environment: RankConfig, framework: FrameworkAdapter) -> None:
@@ -118,7 +119,8 @@ class RankSession:
                 stage.elastic = False
         if not self.stages.is_replayed:
             self.reporter.restored(stage.elastic)
-        # The protection level that a rival has published stays.
+        # Note if a training without snapshots came before. Withdraw the protection level that it
+        # has published, unless it is a concurrent one.
         if environment.shm and (has_secondary_trainings() or withdraw_protection(environment)):
             stage.attach(FOLLOWS_STEP_DOWN, lambda: True)
         stage.step_ended = time.perf_counter()
@@ -135,13 +137,14 @@ class RankSession:
         return None
 
     def first_step(self) -> None:
-        """Note that the stage trains in this process.
+        """Do the checks and reports that are due at the stage's first step in this process.
 
         Raises StateError if the script has skipped ``run.restore``.
         """
         stage = self.stage
         self.take_script()
-        if self.stages.has_others:  # their restored state is about to be freed
+        if self.stages.has_others:
+            # The restored state of the other stages is about to be freed, so save it again now.
             self.snapshots.overdue = True
         stage.first_step()
         self.reporter.first_step(self.framework)
@@ -158,9 +161,10 @@ class RankSession:
         stage.check_loops(self.environment.place.generation)
 
     def release_staged(self) -> None:
-        """Free the restored checkpoint after the first step.
+        """Free the restored checkpoint in shared memory, after the first step.
 
-        If a trainer cannot save that step, raise: the next stage needs it.
+        For a trainer, first check that this step can be saved. If not, raise and keep the
+        checkpoint, because the next stage needs it.
         """
         shm = self.environment.shm
         restore = self.environment.restore
@@ -177,7 +181,8 @@ class RankSession:
         ``keepstep.start`` and ``run.restore`` call it.
         """
         self.reporter.settle_metrics()
-        if self._expects_plain_loop:  # the next stage may make an update to create its state
+        if self._expects_plain_loop:
+            # Stop watching the optimizers: the next stage may make an update to create its state.
             self._expects_plain_loop = False
             sys.modules[COUNTING].stop_counting()
         if not self.stage.restored:
@@ -188,7 +193,7 @@ class RankSession:
         if not self.stage.weights.changed_since_step():
             self.save_last_step(is_regular=False)
             self.snapshots.digest_last_step()  # the checkpoints of later stages hold it
-        self._hand_over()
+        self._record_stage_end()
         self._new_stage(self.stage.job_steps)
         self._has_ended_stage = True
         self.reporter.set_phase(RankPhase.START)
@@ -203,9 +208,9 @@ class RankSession:
             raise SystemExit(0)
         self.stages.upcoming = HyperparameterHashes()
         self.stop.is_watched = False
-        counting = sys.modules.get(COUNTING)
-        if counting:
-            counting.count_steps()
+        step_counter = sys.modules.get(COUNTING)
+        if step_counter:
+            step_counter.count_steps()
 
     def release_parts(self) -> None:
         """End a finished trainer's stage, so that the script can free its model and optimizer."""
@@ -227,29 +232,40 @@ class RankSession:
             self.reporter.status_page.leave_trainer()
             if self.stop.requested and self.stop.is_watched:
                 raise SystemExit(0)
-        # Any other trainer is part of the script's own stage.
+        # In these cases, the trainer has run the stage. Otherwise, it is only a part of the
+        # script's own stage, which goes on.
         if self.is_unasked or "data_position" in self.stage.parts:
             self.expect_plain_loop()
 
     def expect_plain_loop(self) -> None:
-        """Step down if an optimizer trains between the finished stage and the next one."""
-        counting = sys.modules.get(COUNTING)
-        follows_stage = self.stage.restored or self._has_ended_stage
-        if counting and self.reporter.status_page and self.stop.is_watched and follows_stage:
-            self._expects_plain_loop = True
-            counting.count_steps(partial(self._notice_update, self.stage.job_steps, set()))
+        """Watch for an optimizer that trains between the finished stage and the next one.
 
-    def _notice_update(self, last_step: int, updated: set[int], optimizer: object) -> None:
-        """Step down if this update belongs to a plain loop. Raises ProtectionTooLow.
-
-        ``updated``: ids of the optimizers that have made an update since ``last_step``.
+        That would be a plain loop, without ``run.restore``, so it gets no snapshots.
         """
-        # A fork, or the script continues the stage.
-        if self.reporter.status_page is None or self.stage.job_steps != last_step:
+        step_counter = sys.modules.get(COUNTING)
+        follows_stage = self.stage.restored or self._has_ended_stage
+        if step_counter and self.reporter.status_page and self.stop.is_watched and follows_stage:
+            self._expects_plain_loop = True
+            step_counter.count_steps(
+                partial(self._on_optimizer_update, self.stage.job_steps, set())
+            )
+
+    def _on_optimizer_update(
+        self, last_step: int, updated_optimizer_ids: set[int], optimizer: object
+    ) -> None:
+        """Report that the rank has no snapshots, if this update belongs to a plain loop.
+
+        ``updated_optimizer_ids`` has the optimizers that have made an update since ``last_step``,
+        the end of the stage. Raises ProtectionTooLow.
+        """
+        if self.reporter.status_page is None:  # this is a fork
             return
-        # ``run.step`` or ``run.restore`` may follow.
-        if not self.is_unasked and id(optimizer) not in updated:
-            updated.add(id(optimizer))
+        if self.stage.job_steps != last_step:  # the script continues the stage
+            return
+        # A script that calls KeepStep gets one update for free, because ``run.step`` or
+        # ``run.restore`` may follow it.
+        if not self.is_unasked and id(optimizer) not in updated_optimizer_ids:
+            updated_optimizer_ids.add(id(optimizer))
             return
         self._expects_plain_loop = False
         self.release_script()
@@ -257,19 +273,19 @@ class RankSession:
         self.reporter.status_page.detach()
 
     def take_script(self) -> None:
-        """Undo ``release_script`` and ``leave_trainer``."""
+        """Report steps and handle SIGTERM again, after ``release_script`` or ``leave_trainer``."""
         if self.stop.is_watched and not self._has_left_trainer:
             return
         self._has_left_trainer = False
         self.stop.is_watched = True
         if self.reporter.status_page:
             self.reporter.status_page.attach()
-        counting = sys.modules.get(COUNTING)
-        if counting:
-            counting.stop_counting()
+        step_counter = sys.modules.get(COUNTING)
+        if step_counter:
+            step_counter.stop_counting()
 
     def may_abandon_stage(self, error: Exception) -> bool:
-        """Return whether training may go on after ``error``.
+        """Return whether training may go on without snapshots after ``error``.
 
         It may not if it has failed to load its saved state.
         """
@@ -280,38 +296,52 @@ class RankSession:
         # A study must show the error.
         if self.environment.trial and (self.environment.restore or self.snapshots.newest_step):
             return False
-        return self.stage.restored or not self.stages.restored_steps
+        has_saved_state = bool(self.stages.restored_steps)
+        return self.stage.restored or not has_saved_state
 
     def abandon_stage(self) -> int:
         """End a stage whose state cannot be saved.
 
-        Its newest snapshot stays. Return the stage's steps in that one, or 0.
+        Its newest snapshot stays. Return how many of the stage's steps that one holds, or 0.
         """
         stage = self.stage
         stages = self.stages
         self.snapshots.wait_for_copy()
         step = max(stage.job_steps, stages.job_steps)
-        snapshot = self.snapshots.newest_step
+        snapshot_step = self.snapshots.newest_step
         if self.snapshots.writer is not None:
-            step, snapshot = self.agreement.abandonment(stages.begun) or (step, snapshot)
-            self.agreement.post_abandonment(stages.begun, step, snapshot)
-        saved_steps = snapshot - (stage.steps_elsewhere or 0) if snapshot else stages.restored_steps
-        stages.abandon(step, snapshot, self._close_writer())
+            # If another rank has abandoned the stage first, its steps count for all.
+            abandonment = self.agreement.abandonment(stages.begun)
+            if abandonment:
+                step, snapshot_step = abandonment
+            self.agreement.post_abandonment(stages.begun, step, snapshot_step)
+        if snapshot_step:
+            saved_steps = snapshot_step - (stage.steps_elsewhere or 0)
+        else:
+            saved_steps = stages.restored_steps
+        stages.abandon(step, snapshot_step, self._close_writer())
         self._new_stage(step)
         return saved_steps
 
-    def _hand_over(self) -> None:
+    def _record_stage_end(self) -> None:
+        """Close the stage's snapshots, and record for later stages at which snapshot it ends."""
         if self.stop.requested and self.reporter.status_page:
             self.reporter.status_page.mark_terminated()
-        agreed = self._close_writer()
+        agreed_step = self._close_writer()
         if self.snapshots.is_guarded:
             abandonment = self.agreement.abandonment(self.stages.begun)
             if abandonment:  # by another rank, after the last snapshot of this one
-                self.stages.abandon(*abandonment, agreed)
+                self.stages.abandon(*abandonment, agreed_step)
                 return
-        regular = self.snapshots.regular_step
-        last = regular if self.stage.weights.changed_since_step() else self.snapshots.newest_step
-        self.stages.end(self.stage.job_steps, regular, last, self.stop.requested, agreed)
+        regular_step = self.snapshots.regular_step
+        # If the script has changed the weights after its last step, only a snapshot from
+        # ``run.step`` counts.
+        last_step = (
+            regular_step if self.stage.weights.changed_since_step() else self.snapshots.newest_step
+        )
+        self.stages.end(
+            self.stage.job_steps, regular_step, last_step, self.stop.requested, agreed_step
+        )
 
     def _close_writer(self) -> int | None:
         """Close the snapshot writer, if there is one, and return its ``agreed_step``."""
@@ -326,9 +356,10 @@ class RankSession:
     # -- the last step
 
     def pause(self, requested_step: int) -> None:
-        """Take a snapshot and wait until KeepStep ends this process to move the job.
+        """Take a snapshot, and wait until KeepStep ends this process to move the job.
 
-        Continue only if the job is being stopped.
+        Return at once if this step is not suitable for a snapshot, so that a later one pauses.
+        After the wait, training continues only if the job is being stopped.
         """
         stage = self.stage
         writer = self.snapshots.writer
@@ -336,8 +367,10 @@ class RankSession:
             return
         if writer is not None:
             self.snapshots.wait_for_copy()
+            # The second item of a capture is the rank-local state.
             has_open_window = bool(self.framework.capture(stage.parts)[1].window)
-            # Its accumulated gradients cannot be divided among another number of ranks.
+            # In an open accumulation window, the gradients cannot be divided among another number
+            # of ranks. So train on until it closes, but not forever.
             if has_open_window and stage.job_steps < requested_step + LONGEST_WINDOW:
                 return
             if writer.newest < stage.job_steps:
@@ -361,11 +394,12 @@ class RankSession:
         if stage.delays_snapshot and (is_regular or self.stop.requested):
             return
         is_unsaved = writer is not None and writer.newest < stage.job_steps
-        if is_unsaved and not self.stages.is_replayed and self._between_steps():
+        if is_unsaved and not self.stages.is_replayed and self._is_between_steps():
             with self.reporter.phase(RankPhase.SAVE):
-                self._take_last(is_regular)
+                self._take_last_snapshot(is_regular)
 
-    def _take_last(self, is_regular: bool) -> None:
+    def _take_last_snapshot(self, is_regular: bool) -> None:
+        """Take and pin the stage's last snapshot. For a trainer, a failure is only a warning."""
         try:
             self.snapshots.take(pin=True, is_regular=is_regular, is_final=not self.stop.requested)
         except (*CAPTURE_ERRORS, PatchMismatch) as error:
@@ -377,13 +411,14 @@ class RankSession:
                 END_NOT_SAVED.format(step=self.stage.steps, error=error),
             )
 
-    def _between_steps(self) -> bool:
+    def _is_between_steps(self) -> bool:
         """Whether the state is still that of the last finished step, as far as we can tell.
 
         After SIGTERM we trust only a script that saw ``should_stop``: any other may have ended in
         the middle of a step.
         """
-        return (self.stop.seen or not self.stop.requested) and not self.stage.next_step_has_begun()
+        may_have_stopped_mid_step = self.stop.requested and not self.stop.seen
+        return not may_have_stopped_mid_step and not self.stage.next_step_has_begun()
 
     # -- the end of the script
 
@@ -404,25 +439,32 @@ class RankSession:
                 self._leave_failed_trial()
             return
         self.reporter.settle_metrics()
-        saved = True
+        is_last_step_saved = True
         snapshots = self.snapshots
         self.save_last_step(is_regular=False)
         if snapshots.writer is not None:
             snapshots.pin_newest()
-            saved = snapshots.writer.newest >= self.stage.job_steps or self.stages.is_replayed
-        self._hand_over()
-        if saved or not self.stop.requested:
+            is_last_step_saved = (
+                snapshots.writer.newest >= self.stage.job_steps or self.stages.is_replayed
+            )
+        self._record_stage_end()
+        # After a stop request, the phase "done" would wrongly say that the last step is saved.
+        if is_last_step_saved or not self.stop.requested:
             self.reporter.set_phase(RankPhase.DONE)
         self.framework.close()
 
     def _leave_failed_trial(self) -> None:
-        """Let the job's shell script go on with another training, as it would alone."""
+        """Abandon the failed stage, so that the job's shell script can start another training.
+
+        It could do that without KeepStep too.
+        """
         if self.snapshots.writer is None:
             return
-        newest = self.snapshots.writer.newest
+        newest_step = self.snapshots.writer.newest
         self.stages.note_failure()
-        snapshot = newest if newest > self.stages.job_steps else 0
-        self.stages.abandon(self.stage.job_steps, snapshot, self._close_writer())
+        is_from_this_stage = newest_step > self.stages.job_steps
+        snapshot_step = newest_step if is_from_this_stage else 0
+        self.stages.abandon(self.stage.job_steps, snapshot_step, self._close_writer())
         if self.reporter.status_page:
             self.reporter.status_page.leave_trainer()
 
@@ -448,20 +490,21 @@ class RankSession:
         call_after_fork(self._forget_in_child)
 
     def _prepare_termination(self) -> bool:
-        """Return whether SIGTERM ends the process, because no loop would see the request.
+        """Return whether SIGTERM must end the process, because no loop would see a stop request.
 
-        It may interrupt anything, so save nothing.
+        The signal may interrupt anything, so this takes no new snapshot.
         """
         if not self.stop.is_watched:
             return True
         if not (self.is_unasked and self._has_left_trainer):
             return False
         self.snapshots.wait_for_copy()
-        self._hand_over()  # a parent may go on with another training
+        self._record_stage_end()  # a parent may go on with another training
         self.reporter.set_phase(RankPhase.DONE)
         return True
 
     def _forget_in_child(self) -> None:
+        """Keep a forked child, such as a data loader worker, from acting as the rank."""
         atexit.unregister(self.finish)
         self.reporter.status_page = None
         self.reporter.tracer = None

@@ -36,13 +36,13 @@ STATE_IGNORED = (
 def step_down(report: ProtectionReport, has_abandoned: bool = False) -> None:
     """Announce that the training that is about to begin runs without snapshots.
 
-    That lasts until the next ``run.restore``. Raises ProtectionTooLow, and StateError if the
-    training would ignore a state that KeepStep has saved. One that ``has_abandoned`` its snapshots
-    ignores none.
+    That lasts until the next ``run.restore``. ``has_abandoned``: the training has had snapshots,
+    and has given them up. Raises ProtectionTooLow. Raises StateError if any other training would
+    ignore a state that KeepStep has saved for it.
     """
     environment = read_environment()
     session = _find_session()
-    if session is None and _mark_if_beside(environment):
+    if session is None and _detect_and_mark_concurrent(environment):
         step_aside(report)
         return
     if session is not None:
@@ -82,8 +82,11 @@ def step_aside(report: ProtectionReport) -> None:
     print(f"keepstep: Protection: {report.level}. {report.text}", file=sys.stderr, flush=True)
 
 
-def _mark_if_beside(environment: RankConfig) -> bool:
-    """Return whether another process may take this rank's snapshots meanwhile."""
+def _detect_and_mark_concurrent(environment: RankConfig) -> bool:
+    """Return whether another process may take this rank's snapshots while this one trains.
+
+    If one trains right now, mark this command as a secondary training for later restarts too.
+    """
     from keepstep.rank.claim import is_worker
     from keepstep.rank.concurrent_trainings import is_secondary_training, mark_secondary_training
 
@@ -131,22 +134,30 @@ def note_termination() -> None:
 
 
 def _end_step_down(environment: RankConfig) -> None:
-    """Keep a plain loop from inheriting the level of a trainer that has stepped down."""
+    """Note that a trainer without snapshots has returned.
+
+    A plain loop that follows must then not inherit its protection level.
+    """
     with open_status_page(environment) as status_page:
         if status_page.read().reports_steps:
             return
         status_page.leave_trainer()
-    counting = sys.modules.get(COUNTING)
-    if counting:
-        counting.check_next_update()
+    step_counter = sys.modules.get(COUNTING)
+    if step_counter:
+        step_counter.check_next_update()
 
 
 def _stop_reporting(environment: RankConfig, report: ProtectionReport, has_abandoned: bool) -> None:
+    """Publish the lower protection level, and show that this rank no longer reports steps.
+
+    Raises StateError if the training would ignore a saved state, and ProtectionTooLow.
+    """
     if environment.shm is None:
         return
     with open_status_page(environment) as status_page:
         status = status_page.read()
-        if environment.restore and not (status.restored_at or has_abandoned) and _is_state_due():
+        has_used_state = status.restored_at or has_abandoned
+        if environment.restore and not has_used_state and _has_saved_state_for_next_training():
             raise StateError(
                 STATE_IGNORED.format(step=environment.restore.step, reason=report.reason)
             )
@@ -155,13 +166,14 @@ def _stop_reporting(environment: RankConfig, report: ProtectionReport, has_aband
 
 
 def _find_session() -> RankSession | None:
+    """Return the session of this process's run, or None if no run has started."""
     run = getattr(sys.modules.get("keepstep.run"), "_started", None)
     return None if run is None else run._session
 
 
 def open_stages() -> StageSequence:
     """End the current stage and return this rank's stages, even before it has joined the job."""
-    # Most scripts that step down never need it.
+    # Import it here, because most scripts that step down never need it.
     from keepstep.rank.stages.sequence import StageSequence
 
     session = _find_session()
@@ -174,7 +186,9 @@ def open_stages() -> StageSequence:
     )
 
 
-def _is_state_due() -> bool:
+def _has_saved_state_for_next_training() -> bool:
     """Whether the saved state is for the training that begins now, not a later or finished one."""
     stages = open_stages().read_unfinished()
+    # A stage with this mark began after a training without snapshots, such as the one that begins
+    # now.
     return bool(stages) and FOLLOWS_STEP_DOWN not in stages[0].own.attached

@@ -7,40 +7,46 @@ from __future__ import annotations
 import math
 import sys
 from functools import lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.state.tree import is_torch_tensor
+
+if TYPE_CHECKING:
+    import torch
 
 SAMPLED = 64
 NNX_CLASSES = ("flax.nnx.Pytree", "flax.nnx.Object")  # the base class, and its older name
 
 
 def isinstance_by_name(value: Any, *names: str) -> bool:
-    """Whether the value is of a class such as "torch.Tensor", without importing its module or
-    running any code of the value.
+    """Whether the value is of a class such as "torch.Tensor".
+
+    It imports no module, and runs no code of the value.
     """
     kind: Any = type(value)
     return _is_subclass(kind, names)
 
 
 @lru_cache(maxsize=16384)
-def _is_subclass(kind: type, names: tuple[str, ...]) -> bool:
-    bases = (
-        getattr(sys.modules.get(module), name, None)
-        for module, _, name in (name.rpartition(".") for name in names)
-    )
-    return any(base in kind.__mro__ for base in bases)
+def _is_subclass(cls: type, dotted_names: tuple[str, ...]) -> bool:
+    for dotted_name in dotted_names:
+        module, _, class_name = dotted_name.rpartition(".")
+        base = getattr(sys.modules.get(module), class_name, None)  # None unless it is imported
+        if base in cls.__mro__:
+            return True
+    return False
 
 
 def is_variable(value: Any) -> bool:
+    """Whether the value is a variable of TensorFlow or Keras."""
     return isinstance_by_name(value, "tensorflow.Variable", "keras.Variable")
 
 
 def is_jax_array(value: Any) -> bool:
-    array = getattr(sys.modules.get("jax"), "Array", None)
+    array_class = getattr(sys.modules.get("jax"), "Array", None)
     return (
-        array is not None
-        and issubclass(type(value), array)
+        array_class is not None
+        and issubclass(type(value), array_class)
         and not isinstance_by_name(value, "jax.core.Tracer")
     )
 
@@ -52,7 +58,9 @@ def is_number(value: Any) -> bool:
 
 
 def is_array(value: Any) -> bool:
+    """Whether the value is a numeric array or variable of NumPy, PyTorch, TensorFlow or JAX."""
     if isinstance_by_name(value, "numpy.ndarray"):
+        # These kinds are bytes, strings, dates and durations.
         return not value.dtype.hasobject and value.dtype.kind not in "SUMm"
     return (
         isinstance_by_name(value, "torch.Tensor", "tensorflow.Tensor")
@@ -61,7 +69,7 @@ def is_array(value: Any) -> bool:
     )
 
 
-def inner_tensors(tensor: Any) -> dict[str, Any]:
+def inner_tensors(tensor: Any) -> dict[str, torch.Tensor]:
     """Return the tensors that a tensor subclass consists of, by attribute.
 
     Empty for any other tensor.
@@ -71,24 +79,24 @@ def inner_tensors(tensor: Any) -> dict[str, Any]:
         or tensor.layout is not sys.modules["torch"].strided
     ):
         return {}
-    return {
-        name: inner
-        for name in tensor.__tensor_flatten__()[0]
-        if is_torch_tensor(inner := getattr(tensor, name))
-    }
+    names = tensor.__tensor_flatten__()[0]
+    attributes = {name: getattr(tensor, name) for name in names}
+    return {name: value for name, value in attributes.items() if is_torch_tensor(value)}
 
 
 def local_shard(array: Any) -> Any:
-    """Return the piece that this rank owns of a DTensor, a distributed variable, or a parameter
-    that DeepSpeed has partitioned.
+    """Return the piece of an array that this rank holds, or the array if it has no pieces.
 
-    For a tensor subclass, return the largest tensor inside.
+    It knows DTensors, distributed variables, and parameters that DeepSpeed has partitioned. For
+    another tensor subclass, return the largest tensor inside.
     """
     if isinstance_by_name(array, "torch.distributed.tensor.DTensor"):
         return local_shard(array._local_tensor)
     if is_variable(array):  # reading all replicas may start a collective
-        inner = vars(array).get("_value", vars(array).get("_variable", array))
-        return (getattr(inner, "__dict__", {}).get("_values") or [array])[0]
+        # Keras and tf_keras wrap TensorFlow's variable under these names.
+        variable = vars(array).get("_value", vars(array).get("_variable", array))
+        replicas = getattr(variable, "__dict__", {}).get("_values")
+        return replicas[0] if replicas else array
     if not is_torch_tensor(array):
         return array
     inner = inner_tensors(array)
@@ -98,6 +106,7 @@ def local_shard(array: Any) -> Any:
 
 
 def local_size(array: Any) -> int:
+    """Return the number of elements that this rank holds of an array."""
     return math.prod(local_shard(array).shape)
 
 
@@ -108,18 +117,16 @@ def memory_span(array: Any) -> tuple[str, int, int] | None:
         start = array.__array_interface__["data"][0]
         return "cpu", start, start + array.nbytes
     try:
-        return (
-            (str(array.device), start, start + array.nbytes)
-            if is_torch_tensor(array) and (start := array.data_ptr())
-            else None
-        )
+        start = array.data_ptr() if is_torch_tensor(array) else 0
+        if not start:
+            return None
+        return str(array.device), start, start + array.nbytes
     except RuntimeError:  # sparse, or a wrapper without storage
         return None
 
 
 def sample_values(array: Any) -> Any:
-    """Return up to SAMPLED values from fixed places as a NumPy array, or None if they cannot be
-    read.
+    """Return up to SAMPLED evenly spaced values as a NumPy array, or None if we cannot read them.
 
     This waits for a GPU.
     """
@@ -129,27 +136,24 @@ def sample_values(array: Any) -> Any:
         array = local_shard(array)
         if not is_torch_tensor(array):
             array = np.asarray(array)
-        places = np.linspace(0, local_size(array) - 1, min(local_size(array), SAMPLED)).astype(
-            np.int64
-        )
+        size = local_size(array)
+        flat_indices = np.linspace(0, size - 1, min(size, SAMPLED)).astype(np.int64)
         if not is_torch_tensor(array):
-            return array.flat[places].astype(
-                np.float64 if array.dtype.kind != "c" else np.complex128
-            )
+            dtype = np.complex128 if array.dtype.kind == "c" else np.float64
+            return array.flat[flat_indices].astype(dtype)
         # fully_shard frees the memory of gathered parameters.
         if not array.untyped_storage().size() or array.is_complex():
             return None
-        index = np.unravel_index(places, tuple(array.shape) or (1,))
-        picked = sys.modules["torch"].atleast_1d(array.detach())[
-            tuple(axis.tolist() for axis in index)
-        ]
+        coordinates = np.unravel_index(flat_indices, tuple(array.shape) or (1,))
+        index = tuple(axis.tolist() for axis in coordinates)
+        picked = sys.modules["torch"].atleast_1d(array.detach())[index]
         return picked.cpu().double().numpy()
     except (RuntimeError, TypeError, ValueError):
         return None
 
 
 def samples_equal(first: Any, second: Any) -> bool:
-    """Whether two samples are the same."""
+    """Whether two results of ``sample_values`` are the same. None equals nothing."""
     return (
         first is not None
         and second is not None

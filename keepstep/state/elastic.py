@@ -20,68 +20,74 @@ from keepstep.state.tree import StateError, is_torch_tensor
 def adapt_local_state(
     owns: Mapping[int, RankLocalState], saved_by: int, rank: int, generators: Collection[str]
 ) -> tuple[RankLocalState, tuple[str, ...]]:
-    """Return (the own state of ``rank``, its random generators that need a new seed).
+    """Return (the own state of ``rank`` after a resize, its generators that need a new seed).
 
-    Raises StateError naming what cannot be adapted.
-
-    ``owns``: by old rank, the states of all ``saved_by`` ranks or of a
+    ``owns`` has the saved states by old rank: of all ``saved_by`` ranks, or of a
     ``resize_summary.OldRankSample``. Equal values come from the first one. ``generators`` names
-    parts that are random generators.
+    the parts that are random generators. Raises StateError naming what cannot be adapted.
     """
-    if any(own.window for own in owns.values()):
-        raise StateError(
-            "it was saved in the middle of an accumulation window, "
-            f"whose gradients belong to {saved_by} ranks. "
-            "Use a checkpoint from the end of a window, or the same number of ranks"
-        )
-    refused = [
-        key
-        for own in owns.values()
-        for key in own.tree()
-        if ON_RESIZE.get(key, "refuse") == "refuse"
-    ]
-    if refused:
-        raise StateError(f"state at {min(refused)} cannot be used with another number of ranks")
+    _check_resizable(owns.values(), saved_by)
     base = owns[rank % saved_by]
+    # A new rank copies the generators of an old one, so it would draw the same numbers.
+    is_new_rank = rank >= saved_by
     reseed = []
-    adapted = RankLocalState(
-        **{
-            name: copy_tree(getattr(base, name))
-            for name, rule in ON_RESIZE.items()
-            if rule == "copy"
-        }
-    )
-    for name in dict.fromkeys(name for own in owns.values() for name in own.parts):
+    copied_fields = [name for name, rule in ON_RESIZE.items() if rule == "copy"]
+    adapted = RankLocalState(**{name: copy_tree(getattr(base, name)) for name in copied_fields})
+
+    part_names = dict.fromkeys(name for own in owns.values() for name in own.parts)
+    for name in part_names:
         states = [own.parts.get(name) for own in owns.values()]
         # The next forward pass copies rank 0's buffers to all ranks.
         if 0 in owns and name in owns[0].lead and name in owns[0].parts:
             adapted.parts[name] = _merge_nodes(name, [owns[0].parts[name]])
         elif name in generators and not all(trees_equal(states[0], state) for state in states[1:]):
             adapted.parts[name] = copy_tree(base.parts[name])
-            reseed += [name] if rank >= saved_by else []
+            if is_new_rank:
+                reseed.append(name)
         else:
             adapted.parts[name] = _merge_nodes(name, states)
+
     for name, state in base.random.items():
         adapted.random[name] = copy_tree(state)
-        equal = saved_by > 1 and all(
+        # A global generator that was equal on all ranks stays so.
+        was_shared = saved_by > 1 and all(
             trees_equal(state, own.random.get(name)) for own in owns.values()
         )
-        reseed += [name] if rank >= saved_by and not equal else []
+        if is_new_rank and not was_shared:
+            reseed.append(name)
     return adapted, tuple(reseed)
 
 
+def _check_resizable(states: Collection[RankLocalState], saved_by: int) -> None:
+    """Raise StateError if a state has a field that no other number of ranks can use."""
+    if any(state.window for state in states):
+        raise StateError(
+            "it was saved in the middle of an accumulation window, "
+            f"whose gradients belong to {saved_by} ranks. "
+            "Use a checkpoint from the end of a window, or the same number of ranks"
+        )
+    refused = [
+        key for state in states for key in state.tree() if ON_RESIZE.get(key, "refuse") == "refuse"
+    ]
+    if refused:
+        raise StateError(f"state at {min(refused)} cannot be used with another number of ranks")
+
+
 def _merge_nodes(path: str, nodes: Sequence[Any]) -> Any:
+    """Merge the nodes that the old ranks have at ``path`` into one for a new rank.
+
+    Shards are joined, and scattered values collected. All else must be equal, or this raises
+    StateError.
+    """
     first = nodes[0]
     if all(is_sharded_node(node) for node in nodes):
         return join_shards(path, nodes)
     if all(isinstance(node, dict) and node.keys() == {SCATTERED} for node in nodes):
-        keys = sorted({key for node in nodes for key in node[SCATTERED]})
-        held = {
-            key: [node[SCATTERED][key] for node in nodes if key in node[SCATTERED]] for key in keys
-        }
-        return {
-            SCATTERED: {key: _merge_nodes(f"{path}/{key}", values) for key, values in held.items()}
-        }
+        collected = {}
+        for key in sorted({key for node in nodes for key in node[SCATTERED]}):
+            values = [node[SCATTERED][key] for node in nodes if key in node[SCATTERED]]
+            collected[key] = _merge_nodes(f"{path}/{key}", values)
+        return {SCATTERED: collected}
     if any(type(node) is not type(first) for node in nodes):
         raise _ranks_differ_error(path)
     if isinstance(first, dict):
@@ -121,17 +127,15 @@ def trees_equal(a: Any, b: Any) -> bool:
     if isinstance(a, SavedArray):
         if (a.spec.kind, a.spec.dtype, a.shape) != (b.spec.kind, b.spec.dtype, b.shape):
             return False
-        return (
-            trees_equal(load_tree(a), load_tree(b))
-            if None in (a.digest, b.digest)
-            else bool(a.digest == b.digest)
-        )
+        if a.digest is None or b.digest is None:
+            return trees_equal(load_tree(a), load_tree(b))
+        return bool(a.digest == b.digest)
     if hasattr(a, "dtype"):
-        return bool(a.dtype == b.dtype and a.shape == b.shape and _bytes(a) == _bytes(b))
-    return bool(a == b) or (a != a and b != b)
+        return bool(a.dtype == b.dtype and a.shape == b.shape and _to_bytes(a) == _to_bytes(b))
+    return bool(a == b) or (a != a and b != b)  # NaN equals NaN here
 
 
-def _bytes(array: Any) -> Any:
+def _to_bytes(array: Any) -> Any:
     if is_torch_tensor(array):
         import torch
 
@@ -149,7 +153,8 @@ def copy_tree(node: Any) -> Any:
     if type(node) is deque:
         return deque(map(copy_tree, node), node.maxlen)
     if isinstance(node, list | tuple):
-        return getattr(node, "_make", type(node))(copy_tree(value) for value in node)
+        construct = getattr(node, "_make", type(node))  # a named tuple needs ``_make``
+        return construct(copy_tree(value) for value in node)
     if is_torch_tensor(node):
         return node.clone()
     return node.copy() if hasattr(node, "dtype") and not isinstance(node, SavedArray) else node

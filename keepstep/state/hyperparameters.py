@@ -37,9 +37,8 @@ class HyperparameterChange:
     note: str = ""
 
     def __str__(self) -> str:
-        return f"{self.name} from {format_value(self.old)} to {format_value(self.new)}" + (
-            f" ({self.note})" if self.note else ""
-        )
+        text = f"{self.name} from {format_value(self.old)} to {format_value(self.new)}"
+        return f"{text} ({self.note})" if self.note else text
 
 
 def format_value(value: Any) -> str:
@@ -59,39 +58,32 @@ def to_plain_value(value: Any) -> Any:
         }
         return Counter(items) if isinstance(value, Counter) else items
     if isinstance(value, list | tuple):
-        return (list if isinstance(value, list) else tuple)(map(to_plain_value, value))
+        sequence_type = list if isinstance(value, list) else tuple
+        return sequence_type(map(to_plain_value, value))
     if hasattr(value, "shape") and hasattr(value, "tolist"):
         size = math.prod(value.shape)
-        sample = value.reshape(-1)[:: size // SAMPLED | 1].tolist()
-        return (
-            sample[0]
-            if size == 1
-            else f"{size} values with checksum {zlib.crc32(repr(sample).encode()):08x}"
-        )
+        stride = (size // SAMPLED) | 1  # odd, and so at least 1
+        sample = value.reshape(-1)[::stride].tolist()
+        if size == 1:
+            return sample[0]
+        return f"{size} values with checksum {zlib.crc32(repr(sample).encode()):08x}"
     return type(value).__name__
 
 
 def find_changes(name: str, old: Any, new: Any) -> Iterator[HyperparameterChange]:
-    """Yield the differences of two results of ``to_plain_value``.
+    """Yield the differences between two results of ``to_plain_value``, under dotted names.
 
-    An entry that only one has is none.
+    A key that only one of them has is no difference. A list of scalars counts as one value.
     """
+    are_lists_of_same_length = type(old) is list and type(new) is list and len(old) == len(new)
     if type(old) is dict and type(new) is dict:
         for key in old:
-            yield from (
-                find_changes(f"{name}.{str(key).lstrip('_')}", old[key], new[key])
-                if key in new
-                else ()
-            )
-    elif (
-        type(old) is list
-        and type(new) is list
-        and len(old) == len(new)
-        and not SCALARS.issuperset(map(type, old))
-    ):
-        for i, pair in enumerate(zip(old, new, strict=True)):
-            yield from find_changes(f"{name}.{i}", *pair)
-    elif old != new and not trees_equal(old, new):
+            if key in new:
+                yield from find_changes(f"{name}.{str(key).lstrip('_')}", old[key], new[key])
+    elif are_lists_of_same_length and not SCALARS.issuperset(map(type, old)):
+        for index, (old_item, new_item) in enumerate(zip(old, new, strict=True)):
+            yield from find_changes(f"{name}.{index}", old_item, new_item)
+    elif old != new and not trees_equal(old, new):  # the second test knows NaN
         yield HyperparameterChange(name, old, new)
 
 
@@ -102,7 +94,7 @@ def merge_changes(old: Any, new: Any, saved: Any) -> Any:
     """
     if trees_equal(old, to_plain_value(new)):
         return saved
-    if type(old) is type(new) is type(saved) is dict:
+    if type(old) is dict and type(new) is dict and type(saved) is dict:
         return {
             key: merge_changes(old[key], new[key], item) if key in old and key in new else item
             for key, item in saved.items()
@@ -111,12 +103,15 @@ def merge_changes(old: Any, new: Any, saved: Any) -> Any:
 
 
 def rescale_rate(old: float, new: float, saved: float) -> float:
-    """Return the rate ``new``, reduced by the factor by which training has reduced ``old`` to
-    ``saved``.
+    """Return the rate ``new``, scaled by the factor that training has applied to ``old``.
+
+    ``saved`` is what training has made of ``old``.
     """
     if new == old:
         return saved
-    return new if not old or math.isclose(old, saved) else saved * (new / old)
+    if not old or math.isclose(old, saved):
+        return new
+    return saved * (new / old)
 
 
 def is_close(a: Any, b: Any) -> bool:
@@ -125,20 +120,22 @@ def is_close(a: Any, b: Any) -> bool:
 
 @cache
 def _constructor_arguments(kind: type) -> frozenset[str]:
+    """Return the names of the parameters of ``__init__``, in this class and its bases."""
     constructors = (vars(base).get("__init__") for base in kind.__mro__)
     return frozenset(
         name
-        for each in constructors
-        if inspect.isfunction(each)
-        for name in inspect.signature(each).parameters
+        for constructor in constructors
+        if inspect.isfunction(constructor)
+        for name in inspect.signature(constructor).parameters
     )
 
 
-def _arguments(owner: Any) -> dict[str, Any]:
-    """Return the numbers that an object keeps under the names of its constructor's arguments, such
-    as ``patience`` or ``decay``.
+def _read_arguments(owner: Any) -> dict[str, Any]:
+    """Return the numbers that an object keeps under the names of its constructor's arguments.
+
+    Examples are ``patience`` and ``decay``.
     """
-    # Data, whose position depends on them.
+    # Leave out sources of data, because their saved position depends on their arguments.
     if type(owner).__module__.startswith("keepstep.") or hasattr(type(owner), "__iter__"):
         return {}
     kind: type = type(owner)
@@ -151,35 +148,34 @@ def _arguments(owner: Any) -> dict[str, Any]:
 
 
 class PartHyperparameters:
-    """The settings of the parts.
+    """Records the settings of the parts, and applies those that the user changed to a restore.
 
-    Create it before they are restored. Subclasses add the optimizers of a framework.
+    Create it before the parts are restored. Subclasses add the optimizers of a framework.
     """
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
-        # Callbacks, see ``attribute_tracking``.
-        held = (
-            getattr(part, "__dict__", {}).get("attribute_owners", {}) for part in parts.values()
-        )
-        self._owners = {name: owner for owners in held for name, owner in owners.items()}
-        self._objects = self._owners | {
+        # The objects, such as callbacks, that an ``AttributeTracker`` among the parts saves.
+        self._attribute_owners: dict[str, Any] = {}
+        for part in parts.values():
+            self._attribute_owners.update(getattr(part, "__dict__", {}).get("attribute_owners", {}))
+        self._objects = self._attribute_owners | {
             name: part for name, part in parts.items() if self.has_arguments(part)
         }
-        self._arguments = {
-            name: found for name, owner in self._objects.items() if (found := _arguments(owner))
-        }
-        self._text: str | None = None
-        self._old: dict[str, Any] = {}
+        self._arguments: dict[str, dict[str, Any]] = {}  # as the script has set them, by object
+        for name, owner in self._objects.items():
+            arguments = _read_arguments(owner)
+            if arguments:
+                self._arguments[name] = arguments
+        self._record_text: str | None = None  # the cached result of ``state``
+        self._old_record: dict[str, Any] = {}  # from the restored snapshot
         self._optimizer_changes: list[HyperparameterChange] = []
         self._argument_changes: list[HyperparameterChange] = []
-        self.is_other_job = False  # than the one that saved the restored state
+        self.is_other_job = False  # another job has saved the restored state
         # The script may have built its parts as they were at the restored step.
         self.is_rebuilt = False
 
     def has_arguments(self, part: Any) -> bool:
-        """Whether the part's settings are plain attributes that its ``load_state_dict`` may
-        overwrite.
-        """
+        """Whether the part has settings in attributes that ``load_state_dict`` may overwrite."""
         return hasattr(type(part), "load_state_dict")
 
     def optimizers(self) -> dict[str, Any]:
@@ -197,11 +193,12 @@ class PartHyperparameters:
 
     def follow(self, parts: Mapping[str, Any]) -> None:
         """Record the settings of optimizers that have replaced others."""
-        self._text = None
+        self._record_text = None
 
     def find_overwritten(self) -> list[HyperparameterChange]:
-        """Return the rates that the script has set itself between ``merge_optimizers`` and the end
-        of its first step.
+        """Return the rates that the script has set itself since ``merge_optimizers``.
+
+        Call it at the end of the first step.
         """
         return []
 
@@ -210,55 +207,59 @@ class PartHyperparameters:
 
         It is text, so that snapshots need not walk through it.
         """
-        if self._text is None:
+        if self._record_text is None:
             record = {"arguments": self._arguments, "optimizers": self.optimizers()}
-            self._text = json.dumps(flatten_tree(record)[0])
-        return self._text
+            skeleton, _ = flatten_tree(record)  # it has no arrays
+            self._record_text = json.dumps(skeleton)
+        return self._record_text
 
     def load(self, text: str | None, is_other_job: bool, is_rebuilt: bool = False) -> None:
         """Take the record of the restored snapshot, a result of ``state``."""
-        self._old = unflatten_tree(json.loads(text), []) if text else {}
+        self._old_record = unflatten_tree(json.loads(text), []) if text else {}
         self.is_other_job = is_other_job
         self.is_rebuilt = is_rebuilt
 
     def merge(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Apply the changed settings to parts that were just restored, and return them."""
-        if self._old:
-            parts, self._optimizer_changes = self.merge_optimizers(parts, self._old["optimizers"])
-            self._argument_changes = list(self._merge_arguments(self._old["arguments"]))
+        if self._old_record:
+            parts, self._optimizer_changes = self.merge_optimizers(
+                parts, self._old_record["optimizers"]
+            )
+            self._argument_changes = list(self._merge_arguments(self._old_record["arguments"]))
         return parts
 
-    def _merge_arguments(self, before: dict[str, Any]) -> Iterator[HyperparameterChange]:
+    def _merge_arguments(self, old_arguments: dict[str, Any]) -> Iterator[HyperparameterChange]:
+        """Yield each argument that the script has changed, and apply it if this is a retry.
+
+        ``old`` is the script's value at the snapshot, ``new`` its present one, and ``saved`` the
+        restored one.
+        """
         for name, arguments in self._arguments.items():
             owner = self._objects[name]
             for key, new in arguments.items():
-                old = before.get(name, {}).get(key, new)
+                old = old_arguments.get(name, {}).get(key, new)
                 saved = getattr(owner, key, new)
-                if (
-                    old == new
-                    or trees_equal(old, new)
-                    or (saved == new and name not in self._owners)
-                ):
+                if old == new or trees_equal(old, new):  # the second test knows NaN
+                    continue
+                # The restore has left the new value alone. We report that only for a callback.
+                if saved == new and name not in self._attribute_owners:
                     continue
                 note = ""
                 if saved == old and self.is_other_job:
                     setattr(owner, key, new)
                 elif saved == old:
-                    # The job is unchanged, so the value differs at every start, as a drawn seed
-                    # does.
+                    # The job is unchanged, so the value differs at every start, like a seed.
                     note = NEEDS_RETRY
-                    # So that a retry still sees the change.
+                    # Keep recording the old value, so that a retry still sees the change.
                     arguments[key] = old
-                    self._text = None
+                    self._record_text = None
                 elif saved != new:
                     note = KEPT.format(saved=format_value(saved))
                 yield HyperparameterChange(f"{name}.{key}", old, new, note)
 
     @property
     def changed_names(self) -> list[str]:
-        """The settings that were changed on purpose, so that training should not continue as
-        before.
-        """
+        """The settings that were changed on purpose, so training should not continue as before."""
         arguments = self._argument_changes if self.is_other_job else []
         return [change.name for change in self._optimizer_changes + arguments][:LISTED]
 
@@ -268,19 +269,16 @@ class PartHyperparameters:
 
         Whole numbers may be seeds.
         """
-        return [change.name for change in self._argument_changes if isinstance(change.new, float)][
-            :LISTED
-        ]
+        names = [change.name for change in self._argument_changes if isinstance(change.new, float)]
+        return names[:LISTED]
 
     def events(self) -> list[tuple[EventReason, str]]:
         """Return what the job should report. Call it once, in the first step."""
-        self._old = {}
+        self._old_record = {}
         changes = self.find_overwritten() + self._optimizer_changes + self._argument_changes
-        return (
-            [(EventReason.SETTINGS_CHANGED, CHANGED.format(changes=format_changes(changes)))]
-            if changes
-            else []
-        )
+        if not changes:
+            return []
+        return [(EventReason.SETTINGS_CHANGED, CHANGED.format(changes=format_changes(changes)))]
 
 
 def format_changes(changes: Sequence[HyperparameterChange]) -> str:

@@ -14,7 +14,7 @@ import weakref
 from collections import Counter, deque
 from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.state.arrays import inner_tensors, isinstance_by_name, memory_span
@@ -23,8 +23,11 @@ from keepstep.state.saved_arrays import ReadBatch, SavedArray, replace_arrays
 from keepstep.state.sequences import is_named_tuple
 from keepstep.state.tree import MAX_DEPTH, SCALARS, is_torch_tensor
 
+if TYPE_CHECKING:
+    pass
+
 TreePath = tuple[Any, ...]
-PER_ATTRIBUTE = 10_000  # values that we look at; an attribute may hold a dataset
+MAX_VALUES_PER_ATTRIBUTE = 10_000  # an attribute may hold a dataset
 
 
 def iter_leaves(
@@ -32,18 +35,22 @@ def iter_leaves(
 ) -> Iterator[tuple[TreePath, Any]]:
     """Yield what the dicts, lists, deques and tuples of a tree hold, with its path.
 
-    May leave out scalars.
+    It skips containers that hold only scalars. ``above`` has the ids of the containers around
+    ``tree``, to notice one that contains itself.
     """
-    if (
-        not (isinstance(tree, dict | list | deque) or type(tree) is tuple or is_named_tuple(tree))
-        or len(path) > MAX_DEPTH
-        or id(tree) in above
-    ):
+    is_container = (
+        isinstance(tree, dict | list | deque) or type(tree) is tuple or is_named_tuple(tree)
+    )
+    if not is_container or len(path) > MAX_DEPTH or id(tree) in above:
         yield path, tree
-    elif not SCALARS.issuperset(map(type, tree.values() if isinstance(tree, dict) else tree)):
-        # A loader's thread may change it.
-        for key, item in list(tree.items()) if isinstance(tree, dict) else enumerate(list(tree)):
-            yield from iter_leaves(item, (*path, key), (*above, id(tree)))
+        return
+    values = tree.values() if isinstance(tree, dict) else tree
+    if SCALARS.issuperset(map(type, values)):
+        return
+    # Take a copy, because a loader's thread may change the container.
+    items = list(tree.items()) if isinstance(tree, dict) else enumerate(list(tree))
+    for key, item in items:
+        yield from iter_leaves(item, (*path, key), (*above, id(tree)))
 
 
 def format_path(path: TreePath) -> str:
@@ -66,20 +73,20 @@ def write_in_place(target: Any, value: Any) -> bool:
             write_in_place(tensor, getattr(value, name))
     else:
         with sys.modules["torch"].inference_mode(target.is_inference()):
-            # An expanded tensor refuses a copy.
-            once = tuple(slice(None if stride else 1) for stride in target.stride())
-            target.detach()[once].copy_(value.detach()[once])
+            # An expanded tensor refuses a copy, so take one element of each axis with stride 0.
+            index = tuple(slice(None) if stride else slice(1) for stride in target.stride())
+            target.detach()[index].copy_(value.detach()[index])
     return True
 
 
 def fill_in_place(state: Any, given: Any, replaced: Collection[str]) -> Any:
-    """Read the saved arrays of ``state`` straight into those of the tree ``given`` that fit, except
-    for the ``replaced`` ones.
+    """Read the saved arrays of ``state`` straight into the live arrays of the tree ``given``.
 
-    Return the state with these in their places.
+    Leave out those that do not fit, and those whose paths are in ``replaced``. Return the state
+    with the filled arrays in their places.
     """
-    skipped = set(replaced)
-    taken: dict[SavedArray, Any] = {}
+    skipped_paths = set(replaced)
+    filled: dict[SavedArray, Any] = {}
     with ReadBatch() as reads:
         for path, array in iter_leaves(state):
             live = leaf_at(given, path)
@@ -87,51 +94,55 @@ def fill_in_place(state: Any, given: Any, replaced: Collection[str]) -> Any:
                 isinstance(array, SavedArray)
                 and array.can_fill(live)
                 and live.shape == array.shape
-                and format_path(path) not in skipped
+                and format_path(path) not in skipped_paths
             ):
-                reads.add(array, taken.setdefault(array, live))
-    return replace_arrays(state, taken)
+                reads.add(array, filled.setdefault(array, live))
+    return replace_arrays(state, filled)
 
 
 def _fits(target: Any, value: Any) -> bool:
+    """Whether ``target`` can take every bit of ``value``: both are arrays of the same kind."""
     if not (is_torch_tensor(target) and is_torch_tensor(value)):
-        both = isinstance_by_name(target, "numpy.ndarray") and isinstance_by_name(
-            value, "numpy.ndarray"
-        )
         return (
-            both
+            isinstance_by_name(target, "numpy.ndarray")
+            and isinstance_by_name(value, "numpy.ndarray")
             and target.flags.writeable
             and (target.shape, target.dtype) == (value.shape, value.dtype)
         )
     if (target.shape, target.dtype, target.layout) != (value.shape, value.dtype, value.layout):
         return False
-    mine = inner_tensors(target)
-    theirs = inner_tensors(value)
-    if not mine and not theirs:
+    target_inner = inner_tensors(target)
+    value_inner = inner_tensors(value)
+    if not target_inner and not value_inner:
         return True
-    # Tensors among the settings of a subclass cannot be compared.
+    # Comparing the settings of a subclass raises if they include tensors.
     with contextlib.suppress(RuntimeError):
-        alike = (
+        is_same_subclass = (
             type(target) is type(value)
-            and mine.keys() == theirs.keys()
-            and _settings(target) == _settings(value)
+            and target_inner.keys() == value_inner.keys()
+            and _subclass_settings(target) == _subclass_settings(value)
         )
-        return alike and all(_fits(tensor, theirs[name]) for name, tensor in mine.items())
+        return is_same_subclass and all(
+            _fits(tensor, value_inner[name]) for name, tensor in target_inner.items()
+        )
     return False
 
 
-def _settings(tensor: Any) -> Any:
-    return (
-        tensor.placements
-        if isinstance_by_name(tensor, "torch.distributed.tensor.DTensor")
-        else tensor.__tensor_flatten__()[1]
-    )
+def _subclass_settings(tensor: Any) -> Any:
+    """Return what a tensor subclass has besides its inner tensors."""
+    if isinstance_by_name(tensor, "torch.distributed.tensor.DTensor"):
+        return tensor.placements
+    _, settings = tensor.__tensor_flatten__()
+    return settings
 
 
 class _OriginalArray(NamedTuple):
+    """An array that the script has built, and where it was in its part."""
+
     path: TreePath
     array: weakref.ref[Any]
-    # None: the array cannot stand in for another one, even if nothing else uses it.
+    # It lives as long as anything uses the array's memory. None if the array cannot stand in for
+    # another one, even if nothing else uses it.
     memory: weakref.ref[Any] | None
 
 
@@ -142,42 +153,48 @@ class OriginalArrays:
     """
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
-        self._held = {name: found for name, part in parts.items() if (found := list(_arrays(part)))}
-        users = Counter(_address(array) for found in self._held.values() for _, array in found)
-        users.update(
-            _address(array)
-            for part in parts.values()
-            if self._held
-            for array in _other_arrays(part)
-        )
-        self._parts = {
-            name: [
-                _OriginalArray(
-                    path,
-                    weakref.ref(array),
-                    _memory(array) if users[_address(array)] == 1 else None,
-                )
-                for path, array in found
-            ]
-            for name, found in self._held.items()
+        # The (path, array) pairs of each part that has any. ``put_back`` drops them.
+        self._arrays_by_part = {
+            name: arrays
+            for name, part in parts.items()
+            if (arrays := list(_iter_restorable_arrays(part)))
+        }
+        # How many arrays begin at each address.
+        users: Counter[Any] = Counter()
+        for arrays in self._arrays_by_part.values():
+            users.update(_memory_key(array) for _, array in arrays)
+        if self._arrays_by_part:
+            for part in parts.values():
+                users.update(map(_memory_key, _list_other_arrays(part)))
+
+        def remember(path: TreePath, array: Any) -> _OriginalArray:
+            is_only_user = users[_memory_key(array)] == 1
+            memory = _reference_memory(array) if is_only_user else None
+            return _OriginalArray(path, weakref.ref(array), memory)
+
+        self._originals_by_part = {
+            name: [remember(path, array) for path, array in arrays]
+            for name, arrays in self._arrays_by_part.items()
         }
 
     def replaced(self, parts: Mapping[str, Any]) -> dict[str, list[str]]:
-        """Return the paths of the arrays that a restore must leave alone, by part."""
-        found = {}
-        for name, originals in self._parts.items():
-            contents = _contents(parts[name])
-            gone = (
-                each
-                for each in originals
-                if (array := each.array()) is None or leaf_at(contents, each.path) is not array
-            )
-            found[name] = [
-                format_path(each.path)
-                for each in gone
-                if each.memory is None or each.memory() is not None
-            ]
-        return found
+        """Return the paths of the arrays that a restore must leave alone, by part.
+
+        Training has put other arrays in their places, and something may still use their memory.
+        """
+        paths_by_part = {}
+        for name, originals in self._originals_by_part.items():
+            contents = _view_as_tree(parts[name])
+            paths = []
+            for original in originals:
+                array = original.array()
+                if array is not None and leaf_at(contents, original.path) is array:
+                    continue
+                is_memory_freed = original.memory is not None and original.memory() is None
+                if not is_memory_freed:
+                    paths.append(format_path(original.path))
+            paths_by_part[name] = paths
+        return paths_by_part
 
     def guess_replaced(
         self, parts: Mapping[str, Any], in_place: Collection[str]
@@ -186,170 +203,184 @@ class OriginalArrays:
 
         ``in_place`` names the trees that the script has never replaced.
         """
-        found = {}
-        for name, held in self._held.items():
-            users = Counter(id(array) for _, array in held)
-            is_new = is_tree(parts[name]) and name not in in_place
-            found[name] = [
-                format_path(path)
-                for path, array in held
-                if is_new or (users[id(array)] > 1 and path[:1] != ("param_groups",))
-            ]
-        return found
+        paths_by_part = {}
+        for name, arrays in self._arrays_by_part.items():
+            is_replaced_tree = is_tree(parts[name]) and name not in in_place
+            places_by_id = Counter(id(array) for _, array in arrays)
+            paths = []
+            for path, array in arrays:
+                # Training may have split an array that stands in several places. We assume that it
+                # has not in an optimizer's groups.
+                may_be_split = places_by_id[id(array)] > 1 and path[:1] != ("param_groups",)
+                if is_replaced_tree or may_be_split:
+                    paths.append(format_path(path))
+            paths_by_part[name] = paths
+        return paths_by_part
 
     def put_back(self, parts: dict[str, Any], own: RankLocalState | None) -> dict[str, Any]:
         """Copy the arrays of the restored parts into the originals, and put these in their place.
 
-        Return the parts.
+        ``own`` is the restored state, or None if there is none. Return the parts.
         """
-        held, self._held, parts = self._held, {}, dict(parts)
+        arrays_by_part = self._arrays_by_part
+        self._arrays_by_part = {}
+        parts = dict(parts)
         if own is None:
             return parts
-        for name, found in held.items():
-            contents = _contents(parts[name])
+        for name, arrays in arrays_by_part.items():
+            contents = _view_as_tree(parts[name])
             replaced = set(own.replaced[name])
-            for path, original in found:
-                value = leaf_at(contents, path)
-                if value is not None:
-                    contents = _set_leaf(
-                        contents,
-                        path,
-                        _choose_array(
-                            original, value, format_path(path) in replaced, name in own.on_device
-                        ),
-                    )
-            if is_tree(parts[name]):
+            for path, original in arrays:
+                restored = leaf_at(contents, path)
+                if restored is None:
+                    continue
+                chosen = _choose_array(
+                    original,
+                    restored,
+                    is_replaced=format_path(path) in replaced,
+                    knows_devices=name in own.on_device,
+                )
+                contents = _set_leaf(contents, path, chosen)
+            if is_tree(parts[name]):  # a tuple or a single array may be a new object now
                 parts[name] = contents
         return parts
 
 
 def _choose_array(original: Any, value: Any, is_replaced: bool, knows_devices: bool) -> Any:
-    """Return the original with the restored value, or else that value."""
+    """Return the script's ``original`` filled with the restored ``value``, or else that value.
+
+    ``is_replaced``: the original must stay as it is. ``knows_devices``: the snapshot has recorded
+    the devices, so the value is on the right one.
+    """
     if not (is_torch_tensor(original) and is_torch_tensor(value)):
         return original if not is_replaced and write_in_place(original, value) else value
     if value.device != original.device and not knows_devices and not original.is_meta:
         value = value.to(original.device)
     if not is_replaced and value.device == original.device and write_in_place(original, value):
         return original
-    trains = (
+    needs_gradient = (
         original.requires_grad
         and original.is_leaf
         and (type(original), original.dtype) == (type(value), value.dtype)
     )
-    return value.requires_grad_() if trains else value
+    return value.requires_grad_() if needs_gradient else value
 
 
 def is_tree(part: Any) -> bool:
     """Whether the part is a plain container or an array, and so its own state."""
     is_container = isinstance(part, dict | list | tuple | deque)
-    return (
-        is_container or is_torch_tensor(part) or isinstance_by_name(part, "numpy.ndarray")
-    ) and not hasattr(part, "state_dict")
+    return (is_container or _is_tensor_or_ndarray(part)) and not hasattr(part, "state_dict")
 
 
-def _contents(part: Any) -> Any:
-    """Return a tree with the part's own containers."""
+def _is_tensor_or_ndarray(value: Any) -> bool:
+    return is_torch_tensor(value) or isinstance_by_name(value, "numpy.ndarray")
+
+
+def _view_as_tree(part: Any) -> Any:
+    """Return a tree of the part's own containers, so that setting a leaf changes the part."""
     if is_tree(part):
         return part
     if isinstance_by_name(part, "torch.optim.Optimizer"):
-        local = (
-            part.optim
-            if isinstance_by_name(part, "torch.distributed.optim.ZeroRedundancyOptimizer")
-            else part
-        )
+        is_zero = isinstance_by_name(part, "torch.distributed.optim.ZeroRedundancyOptimizer")
+        local = part.optim if is_zero else part  # the optimizer that has this rank's state
         params = (param for group in local.param_groups for param in group["params"])
         state = {i: getattr(local, "state", {}).get(param) for i, param in enumerate(params)}
-        return {
-            "state": state,
-            "param_groups": [*part.param_groups, *(() if local is part else local.param_groups)],
-        }
+        groups = list(part.param_groups)
+        if local is not part:
+            groups += local.param_groups
+        return {"state": state, "param_groups": groups}
     if isinstance_by_name(part, "torch.nn.Module"):
         return {name: vars(module) for name, module in part.named_modules()}
     return getattr(part, "__dict__", {})
 
 
-def _arrays(part: Any) -> Iterator[tuple[TreePath, Any]]:
-    """Yield the arrays of a tree or an optimizer.
+def _iter_restorable_arrays(part: Any) -> Iterator[tuple[TreePath, Any]]:
+    """Yield (path, array) for the arrays that a restore of the part might replace.
 
-    Of other objects, yield the tensors on an accelerator, except for weights.
+    These are all arrays of a tree, and the state of an optimizer. Of other objects, they are the
+    tensors on an accelerator, except for weights.
     """
     if is_tree(part):
-        return (
-            (path, leaf)
-            for path, leaf in iter_leaves(part)
-            if is_torch_tensor(leaf) or isinstance_by_name(leaf, "numpy.ndarray")
-        )
-    if isinstance_by_name(part, "torch.optim.Optimizer"):
-        return (
-            (path, leaf)
-            for path, leaf in iter_leaves(_contents(part))
-            if is_torch_tensor(leaf) and path[2:3] != ("params",)
-        )
-    if accelerator_type() is None:
-        return iter(())
-    # Torchmetrics keeps its state in plain attributes.
-    if isinstance_by_name(part, "torch.nn.Module"):
-        found: Any = (
-            ((name, key), value)
-            for name, fields in _contents(part).items()
-            for key, value in fields.items()
-        )
-    else:
-        found = _attribute_leaves(_contents(part))
-    return (
-        (path, leaf)
-        for path, leaf in found
-        if is_torch_tensor(leaf) and not leaf.is_cpu and not leaf.requires_grad
-    )
+        for path, leaf in iter_leaves(part):
+            if _is_tensor_or_ndarray(leaf):
+                yield path, leaf
+    elif isinstance_by_name(part, "torch.optim.Optimizer"):
+        for path, leaf in iter_leaves(_view_as_tree(part)):
+            is_weight = path[2:3] == ("params",)  # as in ("param_groups", 0, "params", 0)
+            if is_torch_tensor(leaf) and not is_weight:
+                yield path, leaf
+    elif accelerator_type() is not None:
+        attributes: Iterator[tuple[TreePath, Any]]
+        if isinstance_by_name(part, "torch.nn.Module"):
+            # Torchmetrics keeps its state in plain attributes.
+            attributes = (
+                ((module_name, key), value)
+                for module_name, fields in _view_as_tree(part).items()
+                for key, value in fields.items()
+            )
+        else:
+            attributes = _attribute_leaves(_view_as_tree(part))
+        for path, leaf in attributes:
+            if is_torch_tensor(leaf) and not leaf.is_cpu and not leaf.requires_grad:
+                yield path, leaf
 
 
 def _attribute_leaves(fields: Mapping[str, Any]) -> Iterator[tuple[TreePath, Any]]:
+    """Yield the leaves of an object's attributes with their paths, up to a limit for each."""
     for key, value in list(fields.items()):
-        if not (isinstance(value, dict | list | tuple | deque) and len(value) > PER_ATTRIBUTE):
-            yield from islice(iter_leaves(value, (key,)), PER_ATTRIBUTE)
+        is_container = isinstance(value, dict | list | tuple | deque)
+        if is_container and len(value) > MAX_VALUES_PER_ATTRIBUTE:
+            continue
+        yield from islice(iter_leaves(value, (key,)), MAX_VALUES_PER_ATTRIBUTE)
 
 
-def _other_arrays(part: Any) -> list[Any]:
-    """Return arrays that ``_arrays`` leaves out, although the part's own ``load_state_dict`` may
-    write into them.
+def _list_other_arrays(part: Any) -> list[Any]:
+    """Return the further arrays into which the part's own ``load_state_dict`` may write.
+
+    These are a module's weights and buffers, and the arrays that another object has on the host.
     """
     if isinstance_by_name(part, "torch.nn.Module"):
-        found = [*part.parameters(), *part.buffers()]
-    else:
-        loads = hasattr(part, "load_state_dict") and not isinstance_by_name(
-            part, "torch.optim.Optimizer"
-        )
-        values = (
-            leaf for _, leaf in _attribute_leaves(getattr(part, "__dict__", {}) if loads else {})
-        )
-        found = [
+        arrays = [*part.parameters(), *part.buffers()]
+    elif hasattr(part, "load_state_dict") and not isinstance_by_name(part, "torch.optim.Optimizer"):
+        arrays = [
             leaf
-            for leaf in values
+            for _, leaf in _attribute_leaves(getattr(part, "__dict__", {}))
             if isinstance_by_name(leaf, "numpy.ndarray") or (is_torch_tensor(leaf) and leaf.is_cpu)
         ]
+    else:
+        return []
+    # A lazy parameter has no memory yet.
     return [
-        each
-        for each in found
-        if not (is_torch_tensor(each) and sys.modules["torch"].nn.parameter.is_lazy(each))
+        array
+        for array in arrays
+        if not (is_torch_tensor(array) and sys.modules["torch"].nn.parameter.is_lazy(array))
     ]
 
 
-def _address(array: Any) -> Any:
-    return (memory_span(array) or ("", id(array)))[:2]
+def _memory_key(array: Any) -> tuple[str, int]:
+    """Return the array's (device, first address), or its id if those are unknown."""
+    span = memory_span(array)
+    if span is None:
+        return "", id(array)
+    device, start, _ = span
+    return device, start
 
 
-def _memory(array: Any) -> weakref.ref[Any] | None:
-    """Return a reference that lives as long as anything uses the memory of an ordinary array."""
+def _reference_memory(array: Any) -> weakref.ref[Any] | None:
+    """Return a reference that lives as long as anything uses the array's memory.
+
+    Return None unless it is an ordinary, contiguous array that owns that memory.
+    """
     if not is_torch_tensor(array):
         return weakref.ref(array) if array.flags.owndata else None
     torch = sys.modules["torch"]
-    ordinary = (
+    is_ordinary = (
         type(array) is torch.Tensor
         and array.layout is torch.strided
         and not (array.requires_grad or array.is_inference())
     )
-    # The last is NumPy's memory.
-    if not ordinary or array._base is not None or not array.untyped_storage().resizable():
+    # A view has a base, and a storage that cannot be resized belongs to NumPy.
+    if not is_ordinary or array._base is not None or not array.untyped_storage().resizable():
         return None
     return weakref.ref(array.untyped_storage()) if array.is_contiguous() else None
 
@@ -359,12 +390,10 @@ def leaf_at(tree: Any, path: TreePath) -> Any:
     for key in path:
         if isinstance(tree, dict):
             tree = tree.get(key)
+        elif isinstance(tree, list | tuple | deque) and type(key) is int and key < len(tree):
+            tree = tree[key]
         else:
-            tree = (
-                tree[key]
-                if isinstance(tree, list | tuple | deque) and type(key) is int and key < len(tree)
-                else None
-            )
+            return None
     return tree
 
 

@@ -41,6 +41,7 @@ class SourceFolders:
 
     @property
     def is_foreign(self) -> bool:
+        """Whether the state comes from ``start_from``, and so may have any author."""
         return self.folders is not None
 
     @property
@@ -52,12 +53,13 @@ class SourceFolders:
         """Whether the path is in one of the folders, and no link leads out of them."""
         if self.folders is None:
             return True
-        found = Path(os.path.realpath(path))
+        resolved = Path(os.path.realpath(path))
+        # Resolve only the parents, so that a folder cannot itself be a link to elsewhere.
         roots = (
             Path(os.path.realpath(os.path.dirname(folder)), os.path.basename(folder))
             for folder in self.folders
         )
-        return ".." not in Path(path).parts and any(map(found.is_relative_to, roots))
+        return ".." not in Path(path).parts and any(map(resolved.is_relative_to, roots))
 
 
 SOURCES = SourceFolders()
@@ -85,21 +87,22 @@ class FolderRelocation:
     def __init__(self, before: dict[str, str]) -> None:
         now = current_folders()
         self.is_same_job = now["saved"] == before["saved"]
-        self._folders = [
+        # The (old, new) pair of each folder that differs.
+        self._moves = [
             (before[name], new)
             for name, new in now.items()
             if before[name] and new and before[name] != new
         ]
 
     def __bool__(self) -> bool:
-        return bool(self._folders)
+        return bool(self._moves)
 
     def relocate_path(self, path: str) -> str:
         """Return the same place in the new folders for an absolute path in the old ones.
 
         Return any other string unchanged.
         """
-        for old, new in self._folders:
+        for old, new in self._moves:
             if path.startswith(f"{old}/") and not path.startswith(f"{new}/"):
                 return new + path.removeprefix(old)
         return path
@@ -109,7 +112,7 @@ class FolderRelocation:
 
         Many scripts write one, and keep only its score in their state.
         """
-        for old, _ in self._folders:
+        for old, _ in self._moves:
             if not SOURCES.allows(old):
                 print(
                     f"keepstep: This job gets no best model from {old!r}. "
@@ -125,12 +128,14 @@ class FolderRelocation:
 
 
 def _find_best_files(top: str) -> Iterator[str]:
+    """Yield the files and folders below ``top`` with "best" in their name, unless hidden."""
     for folder, folders, files in islice(os.walk(top), SEARCHED_FOLDERS):
         yield from (
             os.path.join(folder, name)
             for name in (*folders, *files)
             if "best" in name.lower() and not name.startswith(".")
         )
+        # Do not descend into those that we have yielded, nor into hidden ones.
         folders[:] = [
             name for name in folders if "best" not in name.lower() and not name.startswith(".")
         ]
@@ -141,12 +146,14 @@ def copy_named_file(source: str, target: str, replace: bool = True) -> bool:
 
     It copies nothing from outside of SOURCES.
     """
-    inside = (
+    contained_paths = (
         os.path.join(folder, name)
         for folder, folders, files in os.walk(source, followlinks=True)
         for name in (*folders, *files)
     )
-    if SOURCES.is_foreign and not (SOURCES.allows(source) and all(map(SOURCES.allows, inside))):
+    if SOURCES.is_foreign and not (
+        SOURCES.allows(source) and all(map(SOURCES.allows, contained_paths))
+    ):
         return os.path.exists(target)
     return copy_atomically(source, target, replace)
 
@@ -163,14 +170,17 @@ def copy_atomically(source: str, target: str, replace: bool = True) -> bool:
     if os.path.exists(source) and os.path.realpath(source) != os.path.realpath(target):
         parent = Path(target).absolute().parent
         parent.mkdir(parents=True, exist_ok=True)
-        marker = parent / f".{os.path.basename(target)}.copied"
+        marker = parent / f".{os.path.basename(target)}.copied"  # we have copied it before
         with _lock_folder(parent):
             if not os.path.exists(target) or (replace and not marker.exists()):
-                fresh = parent / f".copy-{uuid.uuid4().hex}"
-                (shutil.copytree if os.path.isdir(source) else shutil.copy2)(source, fresh)
+                draft = parent / f".copy-{uuid.uuid4().hex}"
+                if os.path.isdir(source):
+                    shutil.copytree(source, draft)
+                else:
+                    shutil.copy2(source, draft)
                 if os.path.lexists(target):
                     os.rename(target, f"{target}.before-{uuid.uuid4().hex[:8]}")
-                fresh.rename(target)
+                draft.rename(target)
                 marker.touch()
                 print(f"keepstep: Copied {source} to {target}", flush=True)
     return os.path.exists(target)

@@ -16,16 +16,19 @@ from keepstep.state.saved_arrays import load_tree
 from keepstep.state.sequences import NodeConverter, identity, pack_sequences, unpack_sequences
 from keepstep.state.tree import StateError, is_torch_tensor
 
+_TWISTER_WORDS = 624  # in the buffer of a Mersenne Twister
+_WORDS = struct.Struct("625I")  # the state of Python's generator: those words, and a position
+
 
 def capture_part(part: Any, convert: NodeConverter = identity) -> Any:
     """Return the state of a part as a snapshot takes it. Our own parts have that form already."""
     state = get_part_state(part)
-    return (
-        state if type(part).__module__.startswith("keepstep.") else pack_sequences(state, convert)
-    )
+    is_ours = type(part).__module__.startswith("keepstep.")
+    return state if is_ours else pack_sequences(state, convert)
 
 
 def get_part_state(part: Any) -> Any:
+    """Return a part's ``state_dict``, the state of a random generator, or else the part itself."""
     if hasattr(part, "state_dict"):
         return part.state_dict()
     if hasattr(part, "bit_generator"):  # numpy.random.Generator
@@ -34,7 +37,7 @@ def get_part_state(part: Any) -> Any:
     if hasattr(part, "get_state") and hasattr(part, "set_state"):
         return part.get_state()
     if isinstance(part, random.Random):
-        return _python_state(part.getstate())
+        return _pack_python_state(part.getstate())
     return part
 
 
@@ -51,18 +54,19 @@ def restore_part(part: Any, state: Any, convert: NodeConverter = identity) -> An
             _check_numpy_position(state)
         part.set_state(state)
     elif isinstance(part, random.Random):
-        part.setstate(_python_tuple(state))
+        part.setstate(_unpack_python_state(state))
     else:
         return state
     return part
 
 
 def refill_container(part: Any, state: Any) -> bool:
-    """Give a list, dict or deque the contents of ``state``.
+    """Give a list, dict or deque the contents of ``state``, in place.
 
-    Return whether the part is such a container, or an array that is ``state``.
+    Return whether ``part`` now has that state, and so can stay. That also holds for a writable
+    array that is ``state`` itself.
     """
-    if type(part) is type(state) is deque:
+    if type(part) is deque and type(state) is deque:
         if state is not part:
             part.clear()
             part.extend(state)
@@ -75,26 +79,26 @@ def refill_container(part: Any, state: Any) -> bool:
         if state is not part:
             _refill_items(part, state)
         return True
-    return state is part and (
-        is_torch_tensor(part) or (type(part).__name__ == "ndarray" and part.flags.writeable)
-    )
+    if state is not part:
+        return False
+    return is_torch_tensor(part) or (type(part).__name__ == "ndarray" and part.flags.writeable)
 
 
 def _refill_items(part: Any, state: Any) -> None:
-    """Keep the items that can be refilled too, because the script may hold them under
-    other names.
+    """Give a list or a dict the items of ``state``.
+
+    Keep the old items that can be refilled too, because the script may hold them under other names.
     """
-    old, new = (
-        dict(each.items() if isinstance(each, dict) else enumerate(each)) for each in (part, state)
-    )
-    # As in [[]] * 3.
-    shared = {key for key, count in Counter(map(id, old.values())).items() if count > 1}
-    items = {
-        key: old[key]
-        if key in old and id(old[key]) not in shared and refill_container(old[key], item)
-        else item
-        for key, item in new.items()
-    }
+    old_items = _items_by_key(part)
+    # One object in several places, as in [[]] * 3, cannot take several states.
+    places_by_id = Counter(map(id, old_items.values()))
+    items = _items_by_key(state)
+    for key, new_item in list(items.items()):
+        if key not in old_items:
+            continue
+        old_item = old_items[key]
+        if places_by_id[id(old_item)] == 1 and refill_container(old_item, new_item):
+            items[key] = old_item
     part.clear()
     if isinstance(part, list):
         part.extend(items.values())
@@ -102,25 +106,30 @@ def _refill_items(part: Any, state: Any) -> None:
         part.update(items)
 
 
+def _items_by_key(container: Any) -> dict[Any, Any]:
+    """Return a new dict with the items of a dict, or with those of a list by index."""
+    return dict(container.items() if isinstance(container, dict) else enumerate(container))
+
+
 def is_new_state(value: Any, part: Any) -> bool:
     """Return whether a value that ``run.step`` gets under a part's name is its new state.
 
     A number for an object is a metric instead.
     """
-    is_number = isinstance(value, Real) or (_is_array(value) and math.prod(value.shape) == 1)
-    return (
-        not is_number
-        or _is_array(part)
-        or isinstance(part, Real | str | bytes | list | tuple | dict | None)
-    )
+    is_number = isinstance(value, Real) or (_is_value_array(value) and math.prod(value.shape) == 1)
+    if not is_number:
+        return True
+    is_plain_part = isinstance(part, Real | str | bytes | list | tuple | dict | None)
+    return _is_value_array(part) or is_plain_part
 
 
-def _is_array(value: Any) -> bool:
-    # TensorFlow's variables change in place.
+def _is_value_array(value: Any) -> bool:
+    """Whether it is an array of any framework, but no variable, which changes in place."""
     return hasattr(type(value), "shape") and not hasattr(type(value), "assign")
 
 
 def is_generator(part: Any) -> bool:
+    """Whether the part is a random generator of Python, NumPy or PyTorch."""
     return (
         isinstance(part, random.Random)
         or hasattr(part, "bit_generator")
@@ -129,14 +138,14 @@ def is_generator(part: Any) -> bool:
 
 
 def derive_seed(drawn: int, rank: int) -> int:
-    """Return a seed of 63 bits."""
+    """Return a seed of 63 bits for ``rank``, from a number ``drawn`` from its copied generator."""
     import numpy as np
 
     return int(np.random.SeedSequence([drawn, rank]).generate_state(1, np.uint64)[0]) >> 1
 
 
 def reseed_global_generators(names: Collection[str], rank: int) -> None:
-    """Reseed Python's and NumPy's global generators."""
+    """Reseed Python's and NumPy's global generators for a new rank, if ``names`` has them."""
     if "python" in names:
         random.seed(derive_seed(random.getrandbits(62), rank))
     if "numpy" in names:
@@ -146,30 +155,31 @@ def reseed_global_generators(names: Collection[str], rank: int) -> None:
 
 
 def reseed_generators(names: Collection[str], parts: dict[str, Any], rank: int) -> None:
+    """Reseed the named parts for a new rank, each from a number that it draws itself."""
     for name in parts.keys() & names:
         part = parts[name]
         if isinstance(part, random.Random):
             part.seed(derive_seed(part.getrandbits(62), rank))
-        elif hasattr(part, "bit_generator"):
-            part.bit_generator.state = type(part.bit_generator)(
-                derive_seed(int(part.integers(2**62)), rank)
-            ).state
-        elif hasattr(part, "manual_seed"):
+        elif hasattr(part, "bit_generator"):  # numpy.random.Generator
+            seed = derive_seed(int(part.integers(2**62)), rank)
+            part.bit_generator.state = type(part.bit_generator)(seed).state
+        elif hasattr(part, "manual_seed"):  # torch.Generator
             drawn = sys.modules["torch"].randint(2**62, (1,), generator=part, device=part.device)
             part.manual_seed(derive_seed(int(drawn), rank))
-        else:
+        else:  # numpy.random.RandomState, which takes 32 bits
             part.seed(derive_seed(int(part.randint(2**31)), rank) & 0xFFFFFFFF)
 
 
 def get_random_state() -> dict[str, Any]:
-    state = {"python": _python_state(random.getstate())}
+    """Return the state of Python's global generator, and of NumPy's if that is imported."""
+    state = {"python": _pack_python_state(random.getstate())}
     numpy = sys.modules.get("numpy")
     return state if numpy is None else state | {"numpy": numpy.random.get_state(legacy=False)}
 
 
 def set_random_state(state: dict[str, Any]) -> None:
     try:
-        random.setstate(_python_tuple(state["python"]))
+        random.setstate(_unpack_python_state(state["python"]))
         if "numpy" in state:
             import numpy as np
 
@@ -184,20 +194,16 @@ def _check_numpy_position(state: Any) -> None:
 
     NumPy would read the memory there.
     """
-    positions = (
-        [state["state"].get("pos", 0), state.get("buffer_pos", 0)]
-        if isinstance(state, dict)
-        else [state[2]]
-    )
+    if isinstance(state, dict):
+        positions = [state["state"].get("pos", 0), state.get("buffer_pos", 0)]
+    else:
+        positions = [state[2]]  # the legacy form is (name, words, position, ...)
     if not all(0 <= position <= _TWISTER_WORDS for position in positions):
         raise ValueError("the position of a random generator is invalid")
 
 
-_TWISTER_WORDS = 624
-_WORDS = struct.Struct("625I")  # state of Python's generator
-
-
-def _python_state(state: Any) -> list[Any]:
+def _pack_python_state(state: Any) -> list[Any]:
+    """Convert a result of ``Random.getstate`` for a snapshot, with its words as one array."""
     version, words, gauss = state
     numpy = sys.modules.get("numpy")
     return [
@@ -207,6 +213,7 @@ def _python_state(state: Any) -> list[Any]:
     ]
 
 
-def _python_tuple(state: Any) -> Any:
+def _unpack_python_state(state: Any) -> Any:
+    """Undo ``_pack_python_state``, for ``Random.setstate``."""
     version, words, gauss = state
     return version, tuple(int(word) for word in words), gauss

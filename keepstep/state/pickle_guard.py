@@ -11,12 +11,15 @@ import sys
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.compat import call_after_fork
 from keepstep.patches.pytorch import LOADER_GUARD, TORCHSCRIPT_GUARD, WORKER_PICKLES
 from keepstep.state.model_files import SOURCES
 from keepstep.state.tree import StateError
+
+if TYPE_CHECKING:
+    from types import ModuleType
 
 # Tensors are left out, because their pickles call torch.load, which can run TorchScript.
 _BUILTINS = frozenset(
@@ -62,15 +65,16 @@ def restrict_pickle(restricted: bool) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _set_flag(flag: ContextVar[bool], value: bool) -> Iterator[None]:
-    before = flag.set(value)
+    token = flag.set(value)
     try:
         yield
     finally:
-        flag.reset(before)
+        flag.reset(token)
 
 
 @cache
 def _install_hook() -> None:
+    """Make Python ask us about each class or function that pickle looks up."""
     from multiprocessing.reduction import ForkingPickler
 
     sys.addaudithook(_check_event)  # Python cannot remove it again
@@ -84,11 +88,12 @@ def _install_hook() -> None:
 
 @cache
 def _guard_torchscript() -> None:
-    """``torch.load`` passes an archive of TorchScript on to ``torch.jit.load``, which runs it
-    without Python's pickle.
+    """Make ``torch.jit.load`` fail while pickle is restricted.
+
+    ``torch.load`` passes an archive of TorchScript on to it, and it runs that without pickle.
     """
 
-    def load_guarded(load: Any, *arguments: Any, **options: Any) -> Any:
+    def load_guarded(load: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         _refuse_if_restricted("TorchScript")
         return load(*arguments, **options)
 
@@ -99,14 +104,15 @@ def _guard_torchscript() -> None:
 
 @cache
 def _guard_stateful_loaders() -> None:
-    """A StatefulDataLoader passes the state to its dataset and sampler only when it starts, and
-    maybe in a worker.
+    """Restrict pickle while a StatefulDataLoader starts with imported state.
+
+    It passes the state to its dataset and sampler only then, and maybe in a worker.
     """
     _guard_deserializing(sys.modules[_STATEFUL_LOADER])
     _guard_deserializing(sys.modules[_STATEFUL_WORKER])
-    kind = sys.modules[_STATEFUL_LOADER].StatefulDataLoader
-    LOADER_GUARD.check(StatefulDataLoader=kind)
-    _mark_imports(kind)
+    loader_class = sys.modules[_STATEFUL_LOADER].StatefulDataLoader
+    LOADER_GUARD.check(StatefulDataLoader=loader_class)
+    _mark_imports(loader_class)
 
     def start_guarded(start: Any, loader: Any) -> Any:
         if not _is_imported(loader, loader.next_iter_state):
@@ -118,10 +124,11 @@ def _guard_stateful_loaders() -> None:
         ):
             return start(loader)
 
-    LOADER_GUARD.wrap(kind, _get_iterator=start_guarded)
+    LOADER_GUARD.wrap(loader_class, _get_iterator=start_guarded)
 
 
-def _guard_deserializing(module: Any) -> None:
+def _guard_deserializing(module: ModuleType) -> None:
+    """Restrict pickle in the module's ``try_to_deserialize``, if its state is imported."""
     LOADER_GUARD.check(module=module)
 
     def load_guarded(load: Any, *arguments: Any) -> Any:
@@ -132,7 +139,10 @@ def _guard_deserializing(module: Any) -> None:
 
 
 def _initialize_worker(initialize: Callable[[int], None] | None, worker: int) -> None:
-    """A worker from ``spawn`` or ``forkserver`` inherits no guard."""
+    """Guard a loader's worker, then call the script's ``worker_init_fn``, if there is one.
+
+    A worker from ``spawn`` or ``forkserver`` inherits no guard.
+    """
     _guard_stateful_loaders()
     _starts_imported.set(True)
     if initialize:
@@ -141,7 +151,7 @@ def _initialize_worker(initialize: Callable[[int], None] | None, worker: int) ->
 
 @cache
 def _guard_node_loaders() -> None:
-    """The Loader of ``torchdata.nodes`` also keeps the state until it starts."""
+    """Restrict pickle while a Loader of ``torchdata.nodes`` starts with imported state."""
     module = sys.modules[_NODE_LOADER]
     LOADER_GUARD.check(nodes=module)
     _mark_imports(module.Loader)
@@ -153,7 +163,7 @@ def _guard_node_loaders() -> None:
     LOADER_GUARD.wrap(module.LoaderIterator, reset=reset_guarded)
 
 
-def _mark_imports(kind: Any) -> None:
+def _mark_imports(loader_class: Any) -> None:
     """Make the loaders of this class remember whether their state is imported.
 
     They may start in a later stage.
@@ -164,18 +174,24 @@ def _mark_imports(kind: Any) -> None:
             setattr(loader, _IMPORT_MARK, SOURCES.is_imported or _is_restricted.get())
         load(loader, state_dict)
 
-    LOADER_GUARD.wrap(kind, load_state_dict=load_and_mark)
+    LOADER_GUARD.wrap(loader_class, load_state_dict=load_and_mark)
 
 
 def _is_imported(loader: Any, state: Any) -> bool:
-    """A loader has no mark if the script has bound its ``load_state_dict`` before we
-    replaced that.
+    """Whether the loader starts with a ``state`` that may be imported.
+
+    It has no mark if the script has bound its ``load_state_dict`` before we replaced that. Then we
+    assume the worst.
     """
     return state is not None and getattr(loader, _IMPORT_MARK, True)
 
 
 def _check_event(event: str, arguments: tuple[Any, ...]) -> None:
-    if event == "pickle.find_class" and arguments[1] not in _PLAIN_DATA.get(arguments[0], ()):
+    """Our audit hook. Under the restriction, refuse any class but those of plain data."""
+    if event != "pickle.find_class":
+        return
+    module, name = arguments[:2]
+    if name not in _PLAIN_DATA.get(module, ()):
         _refuse_if_restricted(".".join(arguments))
 
 

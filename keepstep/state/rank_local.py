@@ -46,6 +46,7 @@ class RankLocalState:
 
     @classmethod
     def from_tree(cls, tree: dict[str, Any]) -> RankLocalState:
+        """Undo ``tree``. Keys that this version does not know go into ``unknown``."""
         unknown = {key: value for key, value in tree.items() if key not in _KEYS}
         return cls(**{key: tree[key] for key in _KEYS if key in tree}, unknown=unknown)
 
@@ -61,6 +62,6 @@ class RankLocalState:
         )
 
 
-# The import fails if a field does not say it.
+# What a resize does with each field. The import fails if a field does not say that.
 ON_RESIZE = {each.name: each.metadata["resize"] for each in fields(RankLocalState)}
 _KEYS = [name for name in ON_RESIZE if name != "unknown"]

@@ -67,14 +67,14 @@ class SavedArray:
             ) from error
 
     def can_fill(self, target: Any) -> bool:
-        """Whether ``target`` is an ordinary array of the same library and element type, with memory
-        for each element.
+        """Whether we can read straight into ``target``, apart from its shape.
+
+        It must be an ordinary array of the same library and dtype, with memory for each element.
         """
         if not is_torch_tensor(target):
-            is_numpy = self.spec.kind == "numpy" and type(target) is getattr(
-                sys.modules.get("numpy"), "ndarray", None
-            )
-            return is_numpy and target.flags.writeable and target.dtype == self.dtype
+            ndarray = getattr(sys.modules.get("numpy"), "ndarray", None)
+            are_both_numpy = self.spec.kind == "numpy" and type(target) is ndarray
+            return are_both_numpy and target.flags.writeable and target.dtype == self.dtype
         torch = sys.modules["torch"]
         if (
             self.spec.kind != "torch"
@@ -84,7 +84,7 @@ class SavedArray:
             return False
         return (
             target.dtype == self.dtype
-            and all(target.stride())
+            and all(target.stride())  # an expanded tensor has a stride of 0
             and not (target.is_meta or target.is_conj() or target.is_neg())
         )
 
@@ -97,29 +97,33 @@ class LazyList(Sequence[Any]):
 
 
 class _PendingRead(NamedTuple):
+    """A copy of some whole rows of a saved array, or of a part of each, into ``target``."""
+
     array: SavedArray
     rows: ArrayRange
-    within: tuple[slice, ...]  # of the other dimensions
+    within: tuple[slice, ...]  # the wanted slices of the other dimensions
     target: Any
 
 
 class ReadBatch:
-    """Collects copies, and makes them when its ``with`` block ends, with one request to each
-    holder.
+    """Collects copies from saved arrays, and makes them when its ``with`` block ends.
 
-    Raises StateUnavailable.
+    It sends one request to each holder. Raises StateUnavailable.
     """
 
     def __init__(self) -> None:
-        self._copies: dict[ArraySource, list[_PendingRead]] = defaultdict(list)
+        self._reads_by_holder: dict[ArraySource, list[_PendingRead]] = defaultdict(list)
 
     def __enter__(self) -> ReadBatch:
         return self
 
     def __exit__(self, failure: type[BaseException] | None, *_: object) -> None:
-        for holder, copies in self._copies.items() if failure is None else ():
-            for copy, data in zip(copies, holder.read([copy.rows for copy in copies]), strict=True):
-                _put(copy, data)
+        if failure is not None:
+            return
+        for holder, reads in self._reads_by_holder.items():
+            chunks = holder.read([read.rows for read in reads])
+            for read, data in zip(reads, chunks, strict=True):
+                _copy_into_target(read, data)
 
     def add(self, array: Any, target: Any, box: tuple[slice, ...] = ()) -> None:
         """Fill ``target`` with a box of ``array``, or with all of it.
@@ -129,23 +133,25 @@ class ReadBatch:
         target = target.detach() if is_torch_tensor(target) else target
         if not isinstance(array, SavedArray):
             target[...] = array[box]
-        elif not array.shape:
-            self._copies[array.holder].append(
-                _PendingRead(
-                    array, ArrayRange(array.spec.path, 0, array.spec.size), (), target[None]
-                )
-            )
+        elif not array.shape:  # read a scalar as one row
+            everything = ArrayRange(array.spec.path, 0, array.spec.size)
+            read = _PendingRead(array, everything, within=(), target=target[None])
+            self._reads_by_holder[array.holder].append(read)
         elif math.prod(target.shape):
-            rows = range(array.shape[0])[box[0] if box else slice(None)]
-            row_size = array.spec.size // array.shape[0]
-            step = max(1, CHUNK // row_size)
-            for at in range(0, len(rows), step):
-                wanted = ArrayRange(
-                    array.spec.path, rows[at] * row_size, min(step, len(rows) - at) * row_size
-                )
-                self._copies[array.holder].append(
-                    _PendingRead(array, wanted, box[1:], target[at : at + step])
-                )
+            self._add_in_chunks(array, target, box)
+
+    def _add_in_chunks(self, array: SavedArray, target: Any, box: tuple[slice, ...]) -> None:
+        """Plan to read the rows of the box, about CHUNK bytes at a time."""
+        row_slice = box[0] if box else slice(None)
+        rows = range(array.shape[0])[row_slice]
+        row_bytes = array.spec.size // array.shape[0]
+        rows_per_chunk = max(1, CHUNK // row_bytes)
+        for first in range(0, len(rows), rows_per_chunk):
+            count = min(rows_per_chunk, len(rows) - first)
+            chunk = ArrayRange(array.spec.path, rows[first] * row_bytes, count * row_bytes)
+            target_rows = target[first : first + rows_per_chunk]
+            read = _PendingRead(array, chunk, within=box[1:], target=target_rows)
+            self._reads_by_holder[array.holder].append(read)
 
     def new(self, array: SavedArray, device: Any = "cpu") -> Any:
         """Return a new array that will get the bytes. Only a tensor goes to ``device``."""
@@ -158,8 +164,9 @@ class ReadBatch:
         return target
 
 
-def _put(copy: _PendingRead, data: memoryview) -> None:
-    array, _, within, target = copy
+def _copy_into_target(read: _PendingRead, data: memoryview) -> None:
+    """Finish one read. ``data`` has the bytes of its rows."""
+    array, _, within, target = read
     shape = (-1, *array.shape[1:])
     box = (slice(None), *within)
     if array.spec.kind != "torch":
@@ -179,11 +186,11 @@ def load_tree(tree: Any) -> Any:
     Raises StateUnavailable.
     """
     with ReadBatch() as reads:
-        made = {array: reads.new(array) for array in iter_saved_arrays(tree)}
-    return replace_arrays(
-        tree,
-        {array: new[()] if array.spec.kind == "scalar" else new for array, new in made.items()},
-    )
+        loaded = {array: reads.new(array) for array in iter_saved_arrays(tree)}
+    for array in loaded:
+        if array.spec.kind == "scalar":
+            loaded[array] = loaded[array][()]  # it was read as an array without dimensions
+    return replace_arrays(tree, loaded)
 
 
 def iter_saved_arrays(tree: Any) -> Iterator[SavedArray]:
@@ -191,21 +198,23 @@ def iter_saved_arrays(tree: Any) -> Iterator[SavedArray]:
         yield tree
     elif isinstance(tree, dict | list | tuple | LazyList):
         items = tree.values() if isinstance(tree, dict) else tree
-        for item in () if SCALARS.issuperset(map(type, items)) else items:
+        if SCALARS.issuperset(map(type, items)):  # a shortcut for long lists of numbers
+            return
+        for item in items:
             yield from iter_saved_arrays(item)
 
 
 def replace_arrays(tree: Any, arrays: dict[SavedArray, Any]) -> Any:
-    """Return the tree with new containers, and with ``arrays`` in place of their keys."""
+    """Return the tree with new containers. Each SavedArray in ``arrays`` gives way to its value."""
     kind = type(tree)
     if kind in MAPPINGS.values():
         return kind({key: replace_arrays(item, arrays) for key, item in tree.items()})
     if kind in (list, tuple):
-        return kind(
-            tree
-            if SCALARS.issuperset(map(type, tree))
-            else (replace_arrays(item, arrays) for item in tree)
-        )
+        if SCALARS.issuperset(map(type, tree)):  # a shortcut for long lists of numbers
+            return kind(tree)
+        return kind(replace_arrays(item, arrays) for item in tree)
     if kind is SavedArray:
         return arrays.get(tree, tree)
-    return [replace_arrays(item, arrays) for item in tree] if isinstance(tree, LazyList) else tree
+    if isinstance(tree, LazyList):
+        return [replace_arrays(item, arrays) for item in tree]
+    return tree

@@ -16,7 +16,8 @@ from keepstep.state.stage_keys import StageKey
 
 STAGES = "keepstep:stages"
 REPLICA = "keepstep:replica"  # see ``RankLocalState.has_own_replica``
-# The last field of a key is attached state, because release 0.2 reads no longer keys.
+# The last field of a StageKey is saved as attached state, because release 0.2 cannot read longer
+# keys.
 HYPERPARAMETERS = "hyperparameters"
 # Attached to the state of ``start_from`` until its stage saves its own: see ``RestoreConfig``.
 SOURCE_FOLDERS = "source_folders"
@@ -40,79 +41,73 @@ class SavedStage:
 
     def split(self) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return its trees as they are saved: (shared, own)."""
-        return (
-            ({}, self.own.tree() | {REPLICA: self.shared})
-            if self.own.has_own_replica
-            else (self.shared, self.own.tree())
-        )
+        if self.own.has_own_replica:
+            return {}, self.own.tree() | {REPLICA: self.shared}
+        return self.shared, self.own.tree()
 
     def loaded(self, parts: bool = True) -> SavedStage:
-        """Return it with its saved arrays read, if need be except for those of the ``parts``.
+        """Return a copy whose saved arrays are read. Raises StateUnavailable.
 
-        Raises StateUnavailable.
+        With ``parts=False``, the arrays of the parts stay unread.
         """
-        own = RankLocalState(
-            **load_tree(vars(self.own) | {"parts": {}})
-            | {"parts": load_tree(self.own.parts) if parts else self.own.parts}
-        )
-        return replace(self, shared=load_tree(self.shared) if parts else self.shared, own=own)
+        own_fields = load_tree(vars(self.own) | {"parts": {}})
+        own_fields["parts"] = load_tree(self.own.parts) if parts else self.own.parts
+        shared = load_tree(self.shared) if parts else self.shared
+        return replace(self, shared=shared, own=RankLocalState(**own_fields))
 
 
 def pack_stages(
     stages: Sequence[SavedStage], current: int
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return the two trees of a snapshot: (state that is equal on all ranks, state of
-    this rank).
+    """Return the two trees of a snapshot: (state that is equal on all ranks, state of this rank).
+
+    The stage with the index ``current`` fills both. The others are listed under STAGES.
     """
     shared, own = stages[current].split()
+    shared_trees = []
+    rows = []
+    for index, stage in enumerate(stages):
+        stage_shared, stage_own = (None, None) if index == current else stage.split()
+        shared_trees.append(stage_shared)
+        *key_fields, _ = vars(stage.key).values()  # for the last one, see HYPERPARAMETERS
+        rows.append((key_fields, stage.steps, stage.generators, stage.finished, stage_own))
     if len(stages) > 1:
-        shared = shared | {
-            STAGES: [None if i == current else stage.split()[0] for i, stage in enumerate(stages)]
-        }
-    rows = [
-        (
-            [*vars(stage.key).values()][:-1],
-            stage.steps,
-            stage.generators,
-            stage.finished,
-            None if i == current else stage.split()[1],
-        )
-        for i, stage in enumerate(stages)
-    ]
+        shared = shared | {STAGES: shared_trees}
     return shared, own | {STAGES: rows}
 
 
 def unpack_stages(
     step: int, shared: dict[str, Any], own: dict[str, Any]
 ) -> tuple[list[SavedStage], int]:
-    """Return the arguments of ``pack_stages`` for the snapshot of the job's ``step``."""
+    """Undo ``pack_stages`` for the snapshot of the job's ``step``.
+
+    Return the stages, and the index of the current one.
+    """
     shared = dict(shared)
     own = dict(own)
-    # Written before jobs had stages.
+    # A snapshot from before jobs had stages has no rows, and counts as one stage.
     rows = own.pop(STAGES, None) or [([""], step, [], False, None)]
-    others = shared.pop(STAGES, [None])
-    stages = [
-        SavedStage(
-            StageKey(*key),
-            steps,
-            generators,
-            *_join(its_shared if its_own else shared, its_own or own),
-            finished,
-        )
-        for (key, steps, generators, finished, its_own), its_shared in zip(
-            rows, others, strict=True
-        )
-    ]
-    return list(map(_complete_key, stages)), others.index(None)
+    shared_trees = shared.pop(STAGES, [None])
+    stages = []
+    for row, stage_shared in zip(rows, shared_trees, strict=True):
+        key_fields, steps, generators, finished, stage_own = row
+        key = StageKey(*key_fields)
+        if stage_own:
+            replicated, rank_local = _join_trees(stage_shared, stage_own)
+        else:  # the current stage
+            replicated, rank_local = _join_trees(shared, own)
+        stages.append(SavedStage(key, steps, generators, replicated, rank_local, finished))
+    return list(map(_complete_key, stages)), shared_trees.index(None)
 
 
-def _join(shared: Any, own: dict[str, Any]) -> tuple[Any, RankLocalState]:
+def _join_trees(shared: Any, own: dict[str, Any]) -> tuple[Any, RankLocalState]:
     """Undo ``SavedStage.split``."""
     own = dict(own)
     return own.pop(REPLICA, shared), RankLocalState.from_tree(own)
 
 
 def _complete_key(stage: SavedStage) -> SavedStage:
+    """Put the hyperparameters, which are saved as attached state, back into the stage's key."""
     return replace(
         stage,
         key=replace(stage.key, hyperparameters=str(stage.own.attached.get(HYPERPARAMETERS, ""))),
@@ -121,5 +116,7 @@ def _complete_key(stage: SavedStage) -> SavedStage:
 
 def list_local_states(own: dict[str, Any]) -> list[tuple[list[str], RankLocalState]]:
     """Return (generators, own state) of each stage, without the shared tree."""
-    stages, _ = unpack_stages(0, {STAGES: [None] * len(own.get(STAGES) or [None])}, own)
+    stage_count = len(own.get(STAGES) or [None])
+    empty_shared = {STAGES: [None] * stage_count}
+    stages, _ = unpack_stages(0, empty_shared, own)
     return [(stage.generators, stage.own) for stage in stages]

@@ -43,7 +43,10 @@ def identity(value: Any) -> Any:
 
 
 def pack_sequences(tree: Any, convert: NodeConverter = identity, depth: int = 0) -> Any:
-    """Return the tree with these nodes. ``convert`` may turn other values into nodes."""
+    """Return the tree with its deques, named tuples and long lists as nodes that can be saved.
+
+    ``convert`` may turn other values into nodes. Raises StateError if the tree is too deep.
+    """
     kind = type(tree)
     if kind in SCALARS or (kind in (list, tuple) and SCALARS.issuperset(map(type, tree))):
         return tree
@@ -59,12 +62,11 @@ def pack_sequences(tree: Any, convert: NodeConverter = identity, depth: int = 0)
             NAMED: [kind.__module__, kind.__name__, *kind._fields],
             "values": pack_sequences(list(tree), convert, depth + 1),
         }
-    if (
-        kind is list
-        and len(tree) > LONG_LIST
-        and (not is_array(tree[0], type(tree[0])) or _is_small(tree[0]))
-    ):
-        tree = _to_columns(tree)
+    if kind is list and len(tree) > LONG_LIST:
+        first = tree[0]
+        # A list of large arrays stays as it is.
+        if not is_array(first, type(first)) or _is_stackable(first):
+            tree = _to_columns(tree)
     if not _is_container(tree):
         return convert(tree)
     tree = tree.copy() if isinstance(tree, dict) else tree  # a loader's thread may change it
@@ -81,28 +83,28 @@ def _to_columns(entries: list[Any], depth: int = 0) -> Any:
         return entries
     first = entries[0]
     forms = _forms_of(entries)
-    if forms.count(forms[0]) < len(forms):
+    if forms.count(forms[0]) < len(forms):  # they are not all alike
         return _to_groups(entries, forms, depth)
     if type(first) in _NUMBER_TYPES:
         with suppress(OverflowError):
             return {NUMBERS: np.array(entries, _NUMBER_TYPES[type(first)])}
-    if _is_small(first) and is_torch_tensor(first):
+    if _is_stackable(first) and is_torch_tensor(first):
         with sys.modules["torch"].no_grad():
             return {STACKED: sys.modules["torch"].stack(entries)}
-    if _is_small(first):
+    if _is_stackable(first):
         return {STACKED: np.array(entries, first.dtype)}
     if _is_container(first) and 0 < len(first) <= MOST_FIELDS:
         keys = first if isinstance(first, dict) else range(len(first))
         columns = [_to_columns(list(map(itemgetter(key), entries)), depth + 1) for key in keys]
         return {
             COLUMNS: _rebuild(first, columns),
-            "padding": {NUMBERS: np.zeros(len(entries), bool)},
+            "padding": {NUMBERS: np.zeros(len(entries), bool)},  # see ``_unpack_node``
         }
     return entries
 
 
 def _forms_of(entries: list[Any]) -> list[Hashable]:
-    """Return what the entries must have in common to share a column."""
+    """Return the form of each entry: what entries must have in common to share a column."""
     first = entries[0]
     kinds: list[Hashable] = list(map(type, entries))
     if len(set(kinds)) > 1:
@@ -112,24 +114,25 @@ def _forms_of(entries: list[Any]) -> list[Hashable]:
     if is_array(first, type(first)):
         return list(map(attrgetter("dtype", "shape"), entries))
     if isinstance(first, dict):
-        return list(map(tuple, entries))
+        return list(map(tuple, entries))  # their keys
     return list(map(len, entries)) if _is_container(first) else kinds
 
 
 def _to_groups(entries: list[Any], forms: list[Hashable], depth: int) -> Any:
+    """Return a node with one list for each form, or the entries if they have too many forms."""
     groups = defaultdict(list)
     for form, entry in zip(forms, entries, strict=True):
         groups[form].append(entry)
     if len(groups) > MOST_GROUPS:
         return entries
-    numbers = {form: number for number, form in enumerate(groups)}
+    group_by_form = {form: number for number, form in enumerate(groups)}
     return {
         GROUPS: [_to_columns(group, depth + 1) for group in groups.values()],
-        "order": _to_columns([numbers[form] for form in forms]),
+        "order": _to_columns([group_by_form[form] for form in forms]),
     }
 
 
-def _is_small(value: Any) -> bool:
+def _is_stackable(value: Any) -> bool:
     """Whether it is a small array that a stack gives back with the same type."""
     if is_torch_tensor(value):
         torch = sys.modules["torch"]
@@ -140,6 +143,7 @@ def _is_small(value: Any) -> bool:
         )
     if not is_array(value, type(value)):
         return False
+    # An array without dimensions would come back as a NumPy scalar.
     return bool(
         0 < value.nbytes <= SMALL_ARRAY and (value.ndim > 0 or sys.modules["numpy"].isscalar(value))
     )
@@ -150,7 +154,7 @@ def unpack_sequences(tree: Any, convert: NodeConverter = identity) -> Any:
 
     ``convert`` gets all other dicts. Raises StateError.
     """
-    _find_named.cache_clear()  # the script may have defined a class since
+    _find_named_tuple.cache_clear()  # the script may have defined a class since
     try:
         return _unpack(tree, convert)
     except (
@@ -174,17 +178,20 @@ def _unpack(tree: Any, convert: NodeConverter) -> Any:
 
 
 def _unpack_node(node: dict[Any, Any], convert: NodeConverter) -> Any:
+    """Return the value that a dict stands for. Its children are unpacked already."""
     if DEQUE in node:
         return deque(_require_list(node[DEQUE]), node["maxlen"])
     if NAMED in node:
         return tuple.__new__(
-            _find_named(*_require_list(node[NAMED])), _require_list(node["values"])
+            _find_named_tuple(*_require_list(node[NAMED])), _require_list(node["values"])
         )
     if COLUMNS in node:
         columns = map(_require_list, _values_of(node[COLUMNS]))
-        # Each container costs a saved byte, or forged nesting would multiply them.
+        # With the padding, each container costs a saved byte. Otherwise a forged checkpoint could
+        # multiply them by nesting.
         padding = _require_list(node["padding"])
-        return [_rebuild(node[COLUMNS], row[1:]) for row in zip(padding, *columns, strict=True)]
+        rows = zip(padding, *columns, strict=True)
+        return [_rebuild(node[COLUMNS], fields) for _, *fields in rows]
     if GROUPS in node:
         groups = [iter(_require_list(group)) for group in _require_list(node[GROUPS])]
         return [next(groups[number]) for number in _require_list(node["order"])]
@@ -211,17 +218,18 @@ def _require_list(value: Any) -> list[Any]:
 
 
 @lru_cache(maxsize=256)
-def _find_named(module: str, name: str, *fields: str) -> Any:
+def _find_named_tuple(module: str, name: str, *fields: str) -> Any:
     """Return the class of a named tuple, or a new one with these fields.
 
     A checkpoint may come from anyone, so it imports nothing.
     """
     for kind in reversed(list(_subclasses(tuple))):
-        is_data = not any(
+        # Leave out classes whose objects run code when they are called or freed.
+        is_harmless = not any(
             "__call__" in vars(base) or "__del__" in vars(base) for base in kind.__mro__
         )
         if (
-            is_data
+            is_harmless
             and (kind.__module__, kind.__name__) == (module, name)
             and getattr(kind, "_fields", None) == fields
         ):

@@ -59,18 +59,20 @@ def plan_copies(wanted: ShardBox, pieces: Sequence[ShardBox]) -> list[ShardCopy]
     """
     copies = []
     missing = [wanted] if wanted.size else []
-    for number, piece in enumerate(pieces):
-        left: list[ShardBox] = []
+    for index, piece in enumerate(pieces):
+        still_missing: list[ShardBox] = []
         for box in missing:
-            common = intersect_boxes(box, piece)
-            if common is None:
-                left.append(box)
+            overlap = intersect_boxes(box, piece)
+            if overlap is None:
+                still_missing.append(box)
                 continue
             copies.append(
-                ShardCopy(number, _relative_slices(common, piece), _relative_slices(common, wanted))
+                ShardCopy(
+                    index, _relative_slices(overlap, piece), _relative_slices(overlap, wanted)
+                )
             )
-            left += _subtract_box(box, common)
-        missing = left
+            still_missing += _subtract_box(box, overlap)
+        missing = still_missing
         if not missing:
             break
     if missing:
@@ -83,40 +85,46 @@ def plan_copies(wanted: ShardBox, pieces: Sequence[ShardBox]) -> list[ShardCopy]
 
 
 def intersect_boxes(a: ShardBox, b: ShardBox) -> ShardBox | None:
-    starts = [max(x, y) for x, y in zip(a.offset, b.offset, strict=True)]
-    ends = [
-        min(x + n, y + m) for x, n, y, m in zip(a.offset, a.shape, b.offset, b.shape, strict=True)
-    ]
-    if any(end <= start for start, end in zip(starts, ends, strict=True)):
+    """Return the box that both contain, or None if they have no element in common."""
+    offset = []
+    shape = []
+    for a_start, a_length, b_start, b_length in zip(
+        a.offset, a.shape, b.offset, b.shape, strict=True
+    ):
+        start = max(a_start, b_start)
+        end = min(a_start + a_length, b_start + b_length)
+        offset.append(start)
+        shape.append(end - start)
+    if any(length <= 0 for length in shape):
         return None
-    return ShardBox(
-        tuple(starts), tuple(end - start for start, end in zip(starts, ends, strict=True))
-    )
+    return ShardBox(tuple(offset), tuple(shape))
 
 
 def _subtract_box(box: ShardBox, hole: ShardBox) -> list[ShardBox]:
     """Return ``box`` without ``hole``, which is inside it, as at most two slabs per dimension."""
     slabs = []
+    # What is left of the box. It shrinks to the hole, one axis after the other.
     offset = list(box.offset)
     shape = list(box.shape)
-    for d in range(len(shape)):
-        before = hole.offset[d] - offset[d]
-        after = offset[d] + shape[d] - hole.offset[d] - hole.shape[d]
-        for start, length in ((offset[d], before), (hole.offset[d] + hole.shape[d], after)):
-            if length:
-                slabs.append(
-                    ShardBox(
-                        (*offset[:d], start, *offset[d + 1 :]),
-                        (*shape[:d], length, *shape[d + 1 :]),
-                    )
-                )
-        offset[d], shape[d] = hole.offset[d], hole.shape[d]
+    for axis in range(len(shape)):
+        hole_start = hole.offset[axis]
+        hole_end = hole_start + hole.shape[axis]
+        box_end = offset[axis] + shape[axis]
+        for start, end in ((offset[axis], hole_start), (hole_end, box_end)):
+            if start != end:
+                slab_offset = (*offset[:axis], start, *offset[axis + 1 :])
+                slab_shape = (*shape[:axis], end - start, *shape[axis + 1 :])
+                slabs.append(ShardBox(slab_offset, slab_shape))
+        offset[axis] = hole_start
+        shape[axis] = hole.shape[axis]
     return slabs
 
 
-def _relative_slices(part: ShardBox, of: ShardBox) -> tuple[slice, ...]:
+def _relative_slices(part: ShardBox, whole: ShardBox) -> tuple[slice, ...]:
+    """Return the index that selects ``part`` from an array that holds the box ``whole``."""
     return tuple(
-        slice(p - o, p - o + n) for p, o, n in zip(part.offset, of.offset, part.shape, strict=True)
+        slice(start - origin, start - origin + length)
+        for start, origin, length in zip(part.offset, whole.offset, part.shape, strict=True)
     )
 
 
@@ -135,6 +143,7 @@ def is_subclass_node(node: Any) -> bool:
 def make_sharded_node(
     shape: Sequence[int], placements: Sequence[str], offset: Sequence[int] | None, piece: Any
 ) -> dict[str, Any]:
+    """Return the node for this rank's ``piece``, at ``offset`` in an array of ``shape``."""
     return {
         SHARDED: list(shape),
         "placements": list(placements),
@@ -178,35 +187,44 @@ class ShardLocations:
     def __init__(self, rows: Sequence[tuple[Any, ...]], near: int) -> None:
         self.rows = rows
         self._near = near
-        self._found: dict[ShardBox, list[int]] = {}
+        self._overlaps_by_box: dict[ShardBox, list[int]] = {}
 
     def find_overlapping(self, wanted: ShardBox) -> list[int]:
         """Return the indices of the rows that overlap ``wanted``.
 
-        Of replicas, it takes the rank nearest to ``near``.
+        If several ranks have the same box, it takes the rank nearest to ``near``.
         """
-        if wanted not in self._found:
-            found = list(range(len(self.rows)))
-            for d, (start, length) in enumerate(zip(wanted.offset, wanted.shape, strict=True)):
-                found = [
-                    i
-                    for i in found
-                    if start - self.rows[i][2][d] < self.rows[i][1][d] < start + length
-                    and self.rows[i][2][d]
-                ]
-            found.sort(key=lambda i: -abs(self.rows[i][0] - self._near))
-            self._found[wanted] = sorted(
-                {(*self.rows[i][1], *self.rows[i][2]): i for i in found}.values()
-            )
-        return self._found[wanted]
+        if wanted in self._overlaps_by_box:
+            return self._overlaps_by_box[wanted]
+        rows = self.rows
+        indices = list(range(len(rows)))
+        for axis, (start, length) in enumerate(zip(wanted.offset, wanted.shape, strict=True)):
+            end = start + length
+            overlapping = []
+            for index in indices:
+                _, offset, shape = rows[index]
+                if shape[axis] and offset[axis] < end and offset[axis] + shape[axis] > start:
+                    overlapping.append(index)
+            indices = overlapping
+
+        def distance(index: int) -> int:
+            rank, _, _ = rows[index]
+            return int(abs(rank - self._near))
+
+        # The nearest rank comes last, and so replaces the others that have its box.
+        index_by_box = {}
+        for index in sorted(indices, key=distance, reverse=True):
+            _, offset, shape = rows[index]
+            index_by_box[(*offset, *shape)] = index
+        self._overlaps_by_box[wanted] = sorted(index_by_box.values())
+        return self._overlaps_by_box[wanted]
 
 
 class DistributedPieces(LazyList):
-    """The pieces of an array after a resize.
+    """The [offset, array] pieces that all old ranks have of an array, made on demand in a resize.
 
-    Each source is a piece, and the places of those that differ from it only in their box.
-
-    ``holder`` returns that of an old rank.
+    Each source has one piece as a template, and the locations of all pieces that differ from it
+    only in their box. ``holder`` returns where the arrays of an old rank can be read.
     """
 
     def __init__(
@@ -216,33 +234,34 @@ class DistributedPieces(LazyList):
     ) -> None:
         self._sources = sources
         self._holder = holder
-        self._made: dict[tuple[SavedArray, int], list[Any]] = {}
+        self._pieces: dict[tuple[SavedArray, int], list[Any]] = {}
 
     def __len__(self) -> int:
-        return sum(len(places.rows) for _, places in self._sources)
+        return sum(len(locations.rows) for _, locations in self._sources)
 
     def __getitem__(self, index: Any) -> Any:
-        for like, places in self._sources:
-            if index < len(places.rows):
-                return self._piece(like, places, index)
-            index -= len(places.rows)
+        for template, locations in self._sources:
+            if index < len(locations.rows):
+                return self._make_piece(template, locations, index)
+            index -= len(locations.rows)
         raise IndexError(index)
 
     def find_overlapping(self, wanted: ShardBox) -> list[list[Any]]:
         return [
-            self._piece(like, places, index)
-            for like, places in self._sources
-            for index in places.find_overlapping(wanted)
+            self._make_piece(template, locations, index)
+            for template, locations in self._sources
+            for index in locations.find_overlapping(wanted)
         ]
 
-    def _piece(self, like: SavedArray, places: ShardLocations, index: int) -> list[Any]:
-        if (like, index) not in self._made:
-            rank, offset, shape = places.rows[index]
+    def _make_piece(self, template: SavedArray, locations: ShardLocations, index: int) -> list[Any]:
+        """Return the [offset, array] for one row of ``locations``, the same one at each call."""
+        if (template, index) not in self._pieces:
+            rank, offset, shape = locations.rows[index]
             spec = replace(
-                like.spec, shape=tuple(shape), size=math.prod(shape) * like.dtype.itemsize
+                template.spec, shape=tuple(shape), size=math.prod(shape) * template.dtype.itemsize
             )
-            self._made[like, index] = [offset, SavedArray(spec, self._holder(rank))]
-        return self._made[like, index]
+            self._pieces[template, index] = [offset, SavedArray(spec, self._holder(rank))]
+        return self._pieces[template, index]
 
 
 def read_box(reads: ReadBatch, node: dict[str, Any], wanted: ShardBox, target: Any) -> Any:
@@ -253,5 +272,7 @@ def read_box(reads: ReadBatch, node: dict[str, Any], wanted: ShardBox, target: A
     if isinstance(node["pieces"], DistributedPieces):
         node = {"pieces": node["pieces"].find_overlapping(wanted)}
     for copy in plan_copies(wanted, list_boxes(node)):
-        reads.add(node["pieces"][copy.piece][1], target[(*copy.target, ...)], copy.source)
+        _, piece = node["pieces"][copy.piece]
+        # With the ellipsis, the result is a view even if the target has no dimensions.
+        reads.add(piece, target[(*copy.target, ...)], copy.source)
     return target

@@ -32,16 +32,18 @@ class HyperparameterHashes:
         return self.is_automatic and world_size == 1
 
     def add(self, **readers: Callable[[], object]) -> HyperparameterHashes:
-        """Return a copy with further groups. One that is empty or cannot be read is left out."""
+        """Return a copy with further groups: one for each reader, under its keyword.
+
+        A group that is empty or cannot be read is left out.
+        """
         groups = self.hashes.split()
         for name, read in readers.items():
             # The script's objects may fail in any way, as lazy parameters do.
             with suppress(Exception):
                 values = read()
                 if values:
-                    groups.append(
-                        f"{name}:{blake2b(ascii(values).encode(), digest_size=4).hexdigest()}"
-                    )
+                    digest = blake2b(ascii(values).encode(), digest_size=4).hexdigest()
+                    groups.append(f"{name}:{digest}")
         return replace(self, hashes=" ".join(groups))
 
 

@@ -46,57 +46,62 @@ class StageKey:
 
 
 def stable_words(words: Sequence[str]) -> list[str]:
-    """Return the words of a command without those that may differ at each start, such as ports,
-    times and the checkpoint to resume.
+    """Return the words of a command without what may differ at each start.
+
+    It drops options such as a port or the checkpoint to resume, and puts "#" for times and ids.
     """
     kept = []
-    is_value = False
+    expects_value = False  # the last word was a dropped option without "="
     for word in words:
-        name, has_value, _ = word.partition("=")
+        name, equals_sign, _ = word.partition("=")
         is_option = word.startswith("-")
-        if (is_option or has_value) and _CHANGING_NAME.fullmatch(name):
-            is_value = not has_value
+        if (is_option or equals_sign) and _CHANGING_NAME.fullmatch(name):
+            expects_value = not equals_sign
             continue
-        if is_option or not is_value:
+        is_dropped_value = expects_value and not is_option
+        if not is_dropped_value:
             kept.append(_TIME_OR_ID.sub("#", word))
-        is_value = False
+        expects_value = False
     return kept
 
 
 def find_stage(key: StageKey, saved: Sequence[StageKey], used: Collection[int]) -> int | None:
     """Return the index of the saved stage that ``key`` continues, or None for a new stage.
 
-    ``used``: stages that this start has passed.
+    ``used`` has the indices of the stages that this start has passed.
     """
-    equal = (
-        index
-        for index, other in enumerate(saved)
-        if index not in used and _is_same(key, other) and key.details == other.details
-    )
-    later = range(max(used, default=-1) + 1, len(saved))  # the script has skipped those before
-    return next(
-        equal,
-        next((index for fits in _WEAKER_RULES for index in later if fits(key, saved[index])), None),
-    )
+    # An exact match counts anywhere, and a weaker one only after the stages that were used. The
+    # script has skipped the unused ones before those.
+    weaker_match = _find_weaker_match(key, saved, first=max(used, default=-1) + 1)
+    for index, other in enumerate(saved):
+        if index not in used and _is_same(key, other) and key.details == other.details:
+            return index
+    return weaker_match
+
+
+def _find_weaker_match(key: StageKey, saved: Sequence[StageKey], first: int) -> int | None:
+    """Return the earliest index from ``first`` on that the strongest possible rule accepts."""
+    for rule in _WEAKER_RULES:
+        for index in range(first, len(saved)):
+            if rule(key, saved[index]):
+                return index
+    return None
 
 
 def guess_stage(key: StageKey, saved: Sequence[StageKey], used: Collection[int]) -> int | None:
-    """Return the index of the next saved stage if only its command differs, as with
-    ``--seed $RANDOM``.
+    """Return the index of the next saved stage if only its command differs, or else None.
 
-    Else return None.
+    That happens with ``--seed $RANDOM``, for example.
     """
     index = max(used, default=-1) + 1
-    fits = index < len(saved) and (key.program, key.place, key.loops) == (
-        saved[index].program,
-        saved[index].place,
-        saved[index].loops,
-    )
-    return (
-        index
-        if fits and not find_differences(key.hyperparameters, saved[index].hyperparameters)
-        else None
-    )
+    if index >= len(saved):
+        return None
+    other = saved[index]
+    if (key.program, key.place, key.loops) != (other.program, other.place, other.loops):
+        return None
+    if find_differences(key.hyperparameters, other.hyperparameters):
+        return None
+    return index
 
 
 def has_same_origin(key: StageKey, other: StageKey) -> bool:
@@ -108,6 +113,7 @@ def has_same_origin(key: StageKey, other: StageKey) -> bool:
 
 
 def _is_same(now: StageKey, saved: StageKey) -> bool:
+    """Whether both have the same command, place and loops, and no other hyperparameters."""
     if find_differences(now.hyperparameters, saved.hyperparameters):
         return False
     return (now.command, now.place, now.loops) == (saved.command, saved.place, saved.loops)
@@ -118,25 +124,30 @@ def _may_have_changed(now: StageKey, saved: StageKey) -> bool:
 
     Then commands and places may differ for the same stage.
     """
-    before, after = (
+    saved_sources, present_sources = (
         dict(source.split(":") for source in key.sources.split()) for key in (saved, now)
     )
     return (
         not now.job
         or now.job != saved.job
-        or any(before[file] != after[file] for file in before.keys() & after.keys())
+        or any(
+            saved_sources[file] != present_sources[file]
+            for file in saved_sources.keys() & present_sources.keys()
+        )
     )
 
 
 def _may_follow(now: StageKey, saved: StageKey) -> bool:
-    """A job may start from the checkpoint of any other script.
+    """Whether a stage may continue a saved one although its command and its place differ.
 
-    But within one shell script, another program is another stage.
+    A job may start from the checkpoint of any other script. But within one shell script, another
+    program is another stage.
     """
-    other_program = (
-        now.program != saved.program and bool(now.job and now.shell) and now.shell == saved.shell
-    )
-    return not other_program and (now.loops == saved.loops or not (now.loops and saved.loops))
+    is_same_shell_script = bool(now.job and now.shell) and now.shell == saved.shell
+    if is_same_shell_script and now.program != saved.program:
+        return False
+    both_have_loops = bool(now.loops and saved.loops)
+    return not both_have_loops or now.loops == saved.loops
 
 
 _WEAKER_RULES: tuple[Callable[[StageKey, StageKey], bool], ...] = (  # the strongest first

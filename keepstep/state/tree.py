@@ -5,6 +5,12 @@ bool, int, float, str, bytes, NumPy scalars, NumPy arrays and dense torch tensor
 ``unflatten_tree(*flatten(x))`` equals ``x`` in every bit and type, except that tensors come back
 detached, contiguous and on the CPU. Nothing is pickled. Equal trees give equal paths in the same
 order on all ranks.
+
+In a skeleton, a JSON list or scalar stands for itself. Any other node is a dict with one tag:
+
+    "a": the index of an array        "v": the index of a scalar that is kept apart
+    "b": bytes, in base64             "f": a float that is not finite
+    "t": the items of a tuple         "d", "o", "c": the [key, node] pairs of a mapping
 """
 
 from __future__ import annotations
@@ -17,7 +23,10 @@ from base64 import b64decode, b64encode
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import torch
 
 MAX_DEPTH = 64
 SHARDED = "keepstep:sharded"  # see ``shards``
@@ -129,7 +138,7 @@ def are_scalars(values: Sequence[Any]) -> bool:
     types = set(map(type, values))
     return types <= SCALARS or (
         types <= _SCALARS_AND_LISTS
-        and all(SCALARS.issuperset(map(type, v)) for v in values if type(v) is list)
+        and all(SCALARS.issuperset(map(type, value)) for value in values if type(value) is list)
     )
 
 
@@ -138,15 +147,17 @@ def bytes_node(value: bytes) -> dict[str, str]:
     return {"b": b64encode(value).decode()}
 
 
-_FINITE = json.JSONEncoder(allow_nan=False, default=bytes_node)
+_FINITE_ENCODER = json.JSONEncoder(allow_nan=False, default=bytes_node)
 
 
 def encode_scalars(scalars: Sequence[Any]) -> str:
+    """Return the scalars from ``flatten_tree`` as a JSON list. Raises StateError."""
     try:
-        return _FINITE.encode(scalars)
-    except ValueError:
+        return _FINITE_ENCODER.encode(scalars)
+    except ValueError:  # NaN and infinity need the slower way, with tags
         try:
-            return json.dumps([_encode(value, "", [], 0, None) for value in scalars])
+            nodes = [_encode(value, "", leaves=[], depth=0, scalars=None) for value in scalars]
+            return json.dumps(nodes)
         except ValueError as error:
             raise StateError(
                 f"state: a number cannot be saved: {error}. Store very large numbers as strings"
@@ -160,15 +171,13 @@ def fill_skeleton(skeleton: Any, scalars: Sequence[Any]) -> Any:
     if not isinstance(skeleton, dict):
         return skeleton
     ((tag, body),) = skeleton.items()
-    if tag == "v":
+    if tag == "v":  # a scalar that was kept apart
         return scalars[body]
-    if tag in ("a", "b", "f"):
+    if tag in ("a", "b", "f"):  # other leaves
         return skeleton
-    return {
-        tag: fill_skeleton(body, scalars)
-        if tag == "t"
-        else [[key, fill_skeleton(node, scalars)] for key, node in body]
-    }
+    if tag == "t":  # a tuple
+        return {tag: fill_skeleton(body, scalars)}
+    return {tag: [[key, fill_skeleton(node, scalars)] for key, node in body]}
 
 
 def unflatten_tree(skeleton: Any, leaves: Sequence[Any]) -> Any:
@@ -191,11 +200,11 @@ def describe_leaf(path: str, leaf: Any) -> LeafSpec:
         return LeafSpec(
             path,
             "torch",
-            str(leaf.dtype)[6:],
+            str(leaf.dtype).removeprefix("torch."),
             tuple(leaf.shape),
             leaf.numel() * leaf.element_size(),
         )
-    kind = "numpy" if hasattr(leaf, "__setitem__") else "scalar"
+    kind = "numpy" if hasattr(leaf, "__setitem__") else "scalar"  # a scalar is immutable
     return LeafSpec(path, kind, _numpy_name(path, leaf.dtype), tuple(leaf.shape), leaf.nbytes)
 
 
@@ -206,22 +215,25 @@ def check_spec(spec: LeafSpec) -> None:
     """
     if type(spec.path) is not str or spec.kind not in ("numpy", "scalar", "torch"):
         raise ValueError("an array has no path or no kind")
-    if len(spec.shape) > MAX_DEPTH or not all(
-        type(number) is int and 0 <= number < 1 << 63 for number in (spec.size, *spec.shape)
-    ):
+    numbers = (spec.size, *spec.shape)
+    are_int64 = (type(number) is int and 0 <= number < 1 << 63 for number in numbers)
+    if len(spec.shape) > MAX_DEPTH or not all(are_int64):
         raise ValueError(f"{spec.path!r} has an invalid shape or size")
     if math.prod(spec.shape) * _element_bytes(spec) != spec.size:
         raise ValueError(f"the size of {spec.path!r} does not fit its shape")
 
 
 def _element_bytes(spec: LeafSpec) -> int:
+    """Return the size of one element, from its dtype's name. Raises ValueError for other names."""
     if spec.kind != "torch" and _NUMPY_TYPE.fullmatch(spec.dtype):
-        return int(spec.dtype[2:])
+        return int(spec.dtype[2:])  # as in "<f4"
     library, _, name = str(spec.dtype).rpartition(".")
-    named = _NAMED_TYPE.fullmatch(name)
-    if named is None or library != ("" if spec.kind == "torch" else "ml_dtypes"):
+    expected_library = "" if spec.kind == "torch" else "ml_dtypes"
+    match = _NAMED_TYPE.fullmatch(name)
+    if match is None or library != expected_library:
         raise ValueError(f"{spec.path!r} has no numeric type")
-    return math.ceil(int(named[1] or 8) / 8)
+    bits = int(match[1] or 8)  # "bool" has no number
+    return math.ceil(bits / 8)
 
 
 def materialize_array(spec: LeafSpec, data: memoryview) -> Any:
@@ -258,6 +270,10 @@ def safetensors_type(spec: LeafSpec) -> str | None:
 def _encode(
     value: Any, path: str, leaves: list[tuple[str, Any]], depth: int, scalars: list[Any] | None
 ) -> Any:
+    """Return the skeleton of ``value``, which is at ``path``. See the module for its tags.
+
+    It appends arrays to ``leaves``, and scalars to ``scalars`` unless that is None.
+    """
     kind = type(value)
     if scalars is not None and (
         kind in SCALARS or (kind is list and SCALARS.issuperset(map(type, value)))
@@ -279,10 +295,11 @@ def _encode(
     if kind is PackedArrays:
         return _encode(value.unpack(), path, leaves, depth, scalars)
     if kind in _TAGS:
-        scalars = None if SHARDED in value else scalars  # where a shard lies is structure
+        if SHARDED in value:
+            scalars = None  # where a shard lies belongs to the structure
         return {
             _TAGS[kind]: [
-                [key, _encode(item, _join(path, key), leaves, depth + 1, scalars)]
+                [key, _encode(item, _join_path(path, key), leaves, depth + 1, scalars)]
                 for key, item in value.items()
             ]
         }
@@ -304,6 +321,7 @@ def _encode(
 
 
 def _decode(node: Any, leaves: dict[int, Any]) -> Any:
+    """Undo ``_encode``. It takes each array out of ``leaves``, which has them by index."""
     if isinstance(node, list):
         return [_decode(item, leaves) for item in node]
     if not isinstance(node, dict):
@@ -323,7 +341,8 @@ def _decode(node: Any, leaves: dict[int, Any]) -> Any:
     return mapping
 
 
-def _join(path: str, key: Any) -> str:
+def _join_path(path: str, key: Any) -> str:
+    """Return the path of a mapping's item. An int key gets a "#". Raises StateError for others."""
     if type(key) is str:
         if "/" in key or "~" in key or key[:1] == "#":  # escaped, so that paths are unique
             key = key.replace("~", "~0").replace("/", "~1").replace("#", "~2")
@@ -340,6 +359,7 @@ _array_types: set[type] = set()
 
 
 def is_array(value: Any, kind: type) -> bool:
+    """Whether the value is a torch tensor, or an array or scalar of NumPy. ``kind`` is its type."""
     if kind in _array_types:
         return True
     np = sys.modules.get("numpy")
@@ -351,7 +371,8 @@ def is_array(value: Any, kind: type) -> bool:
     return False
 
 
-def _check_torch(path: str, tensor: Any) -> None:
+def _check_torch(path: str, tensor: torch.Tensor) -> None:
+    """Raise StateError unless it is a plain, dense tensor."""
     import torch
 
     if (
@@ -364,18 +385,16 @@ def _check_torch(path: str, tensor: Any) -> None:
             "Convert it to a plain dense tensor first"
         )
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter):
+        is_dtensor = hasattr(tensor, "device_mesh")
+        remedy = "Pass its module or optimizer as a part" if is_dtensor else _NO_FLATTEN
         raise StateError(
             f"state at {path}: a {type(tensor).__module__}.{type(tensor).__qualname__} cannot be "
-            "saved. "
-            + (
-                "Pass its module or optimizer as a part"
-                if hasattr(tensor, "device_mesh")
-                else _NO_FLATTEN
-            )
+            f"saved. {remedy}"
         )
 
 
 def _numpy_name(path: str, dtype: Any) -> str:
+    """Return the name under which we save a NumPy dtype. Raises StateError unless it is numeric."""
     if dtype.type.__module__ == "ml_dtypes":
         return f"ml_dtypes.{dtype.name}"
     if dtype.kind not in "biufc":
@@ -387,6 +406,7 @@ def _numpy_name(path: str, dtype: Any) -> str:
 
 
 def numpy_type(name: str) -> Any:
+    """Return the NumPy dtype for a name from ``_numpy_name``."""
     import numpy as np
 
     if name.startswith("ml_dtypes."):
@@ -397,6 +417,7 @@ def numpy_type(name: str) -> Any:
 
 
 def _native_name(name: str) -> str:
+    """Turn a name such as "<f4" into "float32", unless its byte order is not this machine's."""
     import numpy as np
 
     dtype = np.dtype(name)

@@ -17,25 +17,25 @@ def find_memory_cgroups(pid: int) -> list[Path]:
 
 
 def find_cgroups(pid: int, controller: str) -> list[Path]:
-    """Return the cgroup folders of a process, innermost first.
+    """Return the cgroup folders of a process for a controller such as "cpu", innermost first.
 
     Inside a container, host paths are hidden and its own group is the root.
     """
-    found: list[Path] = []
+    folders: list[Path] = []
     with contextlib.suppress(OSError):
         for line in Path(f"/proc/{pid}/cgroup").read_text().splitlines():
             _, controllers, path = line.split(":", 2)
-            root = (
-                ROOT / controller
-                if controller in controllers.split(",")
-                else ROOT
-                if controllers == ""
-                else None
-            )
-            if root is not None:
-                own = root / path.strip("/")
-                found += [folder for folder in (own, *own.parents) if folder.is_relative_to(root)]
-    return found
+            if controller in controllers.split(","):  # cgroup v1
+                root = ROOT / controller
+            elif controllers == "":  # cgroup v2
+                root = ROOT
+            else:
+                continue
+            innermost = root / path.strip("/")
+            folders += [
+                folder for folder in (innermost, *innermost.parents) if folder.is_relative_to(root)
+            ]
+    return folders
 
 
 def memory_limits(folders: Iterable[Path]) -> Iterator[int]:
@@ -52,6 +52,7 @@ def memory_limits(folders: Iterable[Path]) -> Iterator[int]:
 def cpu_limits(folders: Iterable[Path]) -> Iterator[float]:
     """Yield the quotas of these cgroups, in cores."""
     for folder in folders:
+        # cgroup v2 has quota and period in one file, v1 in two.
         for names in (("cpu.max",), ("cpu.cfs_quota_us", "cpu.cfs_period_us")):
             with contextlib.suppress(OSError, ValueError):  # "max" and -1 mean no limit
                 quota, period = (
@@ -63,12 +64,10 @@ def cpu_limits(folders: Iterable[Path]) -> Iterator[float]:
 
 def memory_folder(pid: int) -> Path | None:
     """Return the closest cgroup of a process that counts out-of-memory kills."""
-    counted = (
-        f
-        for f in find_memory_cgroups(pid)
-        if (f / "memory.oom_control").exists() or (f / "memory.events").exists()
-    )
-    return next(counted, None)
+    for folder in find_memory_cgroups(pid):
+        if (folder / "memory.oom_control").exists() or (folder / "memory.events").exists():
+            return folder
+    return None
 
 
 def read_counter(file: Path, name: str) -> int:

@@ -7,19 +7,32 @@ A limit that cannot be read is ignored.
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import shutil
 from pathlib import Path
+from typing import NamedTuple
 
 from keepstep.system.cgroups import find_memory_cgroups, read_counter
 
 MEMINFO = Path("/proc/meminfo")
 MARGIN = 1.1  # keep a tenth free on top, so that a node or container does not hit its limit
-# (limit, usage, cached files, which the kernel can drop) for cgroup v2 and v1
-_NAMES = (
-    ("memory.max", "memory.current", "inactive_file"),
-    ("memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file"),
+
+
+class _CgroupNames(NamedTuple):
+    """What one version of cgroups calls its memory figures."""
+
+    limit_file: str
+    usage_file: str
+    # These counters in memory.stat are the bytes of cached files, which the kernel can drop.
+    inactive_cache: str
+    active_cache: str
+
+
+_CGROUP_VERSIONS = (
+    _CgroupNames("memory.max", "memory.current", "inactive_file", "active_file"),
+    _CgroupNames(
+        "memory.limit_in_bytes", "memory.usage_in_bytes", "total_inactive_file", "total_active_file"
+    ),
 )
 
 
@@ -41,21 +54,18 @@ def free_memory() -> int:
 
 
 def cgroup_percent() -> float:
-    """Return how much of its limit the fullest cgroup of this process uses, without cached files; 0
-    if there is no limit.
+    """Return how much of its limit the fullest cgroup of this process uses; 0 without a limit.
+
+    Cached files do not count.
     """
     shares = [0.0]
-    for folder, (limit, used, cached) in itertools.product(
-        find_memory_cgroups(os.getpid()), _NAMES
-    ):
-        files = sum(
-            read_counter(folder / "memory.stat", name)
-            for name in (cached, cached.replace("inactive", "active"))
-        )
-        with contextlib.suppress(OSError, ValueError, ZeroDivisionError):
-            shares.append(
-                (int((folder / used).read_text()) - files) / int((folder / limit).read_text())
-            )
+    for folder in find_memory_cgroups(os.getpid()):
+        for names in _CGROUP_VERSIONS:
+            cached_bytes = read_counter(folder / "memory.stat", names.inactive_cache)
+            cached_bytes += read_counter(folder / "memory.stat", names.active_cache)
+            with contextlib.suppress(OSError, ValueError, ZeroDivisionError):
+                used_bytes = int((folder / names.usage_file).read_text()) - cached_bytes
+                shares.append(used_bytes / int((folder / names.limit_file).read_text()))
     return 100 * max(shares)
 
 
@@ -76,6 +86,7 @@ def fullest_percent(shm: Path) -> float:
 
 
 def _read_meminfo(field: str = "MemAvailable") -> list[int]:
+    """Return a field of /proc/meminfo in bytes as a list of one, or an empty list if unknown."""
     with contextlib.suppress(OSError, ValueError):
         lines = dict(line.split(":", 1) for line in MEMINFO.read_text().splitlines())
         return [int(lines[field].split()[0]) * 1024] if field in lines else []
@@ -90,13 +101,16 @@ def _free_in_cgroups(evict: bool, skip_own_cgroup: bool = False) -> list[int]:
 
 
 def _free_in_cgroup(folder: Path, evict: bool) -> list[int]:
-    for limit, used, cached in _NAMES:
+    """Return a cgroup's free bytes as a list of one, or an empty list if it has no limit.
+
+    Unused cached files count as free. With ``evict``, those in use do too.
+    """
+    for names in _CGROUP_VERSIONS:
         with contextlib.suppress(OSError, ValueError):  # "max" means no limit
-            left = int((folder / limit).read_text()) - int((folder / used).read_text())
-            active = (
-                read_counter(folder / "memory.stat", cached.replace("inactive", "active"))
-                if evict
-                else 0
-            )
-            return [max(0, left + active + read_counter(folder / "memory.stat", cached))]
+            free = int((folder / names.limit_file).read_text())
+            free -= int((folder / names.usage_file).read_text())
+            if evict:
+                free += read_counter(folder / "memory.stat", names.active_cache)
+            free += read_counter(folder / "memory.stat", names.inactive_cache)
+            return [max(0, free)]
     return []

@@ -25,7 +25,7 @@ def read_process_stat(pid: int) -> ProcessStat:
 def parse_process_stat(line: bytes) -> ProcessStat:
     """Parse the stat file of a process or a thread. Raises OSError if it is incomplete."""
     pid_and_name, _, rest = line.rpartition(b")")  # the name may contain spaces and parentheses
-    fields = rest.split()
+    fields = rest.split()  # index 0 is field 3 in proc_pid_stat(5)
     if len(fields) < 20:
         raise ProcessLookupError("its stat file in /proc is incomplete")
     ticks_per_second = os.sysconf("SC_CLK_TCK")

@@ -41,14 +41,17 @@ def suspend_adoption() -> Iterator[None]:
 
 
 def end_orphans(own: Collection[int], wait_s: float = 5.0) -> None:
-    """Send SIGKILL to all descendants of this process, except its children in ``own`` and theirs,
-    until none is left.
+    """Kill the descendants of this process until none is left, for at most ``wait_s`` seconds.
 
-    Unlike a search for a job's mark, this finds processes that cleared their environment.
+    The children in ``own`` and their descendants stay. Unlike a search for a job's mark, this
+    finds processes that have cleared their environment.
     """
     deadline = time.monotonic() + wait_s
     while (orphans := set(list_children()) - set(own)) and time.monotonic() < deadline:
-        for pid in [*orphans, *(p for orphan in orphans for p in list_descendants(orphan))]:
+        for pid in [
+            *orphans,
+            *(descendant for orphan in orphans for descendant in list_descendants(orphan)),
+        ]:
             send_signal(pid, signal.SIGKILL)
         for pid in orphans:
             with contextlib.suppress(ChildProcessError):
@@ -67,20 +70,20 @@ def list_children(pid: int | str = "self") -> list[int]:
 
     Raises OSError if it is gone.
     """
-    found: list[int] = []
+    children: list[int] = []
     for task in os.listdir(f"/proc/{pid}/task"):
         with contextlib.suppress(OSError), open(f"/proc/{pid}/task/{task}/children", "rb") as file:
-            found += map(int, file.read().split())
-    return found
+            children += map(int, file.read().split())
+    return children
 
 
 def list_descendants(pid: int) -> list[int]:
     """Return the pids of all descendants of a process, parents before their children."""
-    found = [pid]
-    for one in found:  # the list grows while we walk it
+    tree = [pid]
+    for parent in tree:  # the list grows while we walk it
         with contextlib.suppress(OSError):
-            found += list_children(one)
-    return found[1:]
+            tree += list_children(parent)
+    return tree[1:]
 
 
 def read_process_state(pid: int) -> str | None:

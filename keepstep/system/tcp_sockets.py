@@ -46,12 +46,15 @@ class TcpSocket:
 
 
 def to_endpoint(name: Any) -> TcpEndpoint:
-    """Convert the result of ``getsockname`` or ``getpeername``.
+    """Convert the result of ``getsockname`` or ``getpeername``. Its host may also be packed bytes.
 
     An IPv4 address on an IPv6 socket becomes a plain one.
     """
-    address = ip_address(name[0].partition("%")[0] if isinstance(name[0], str) else name[0])
-    return getattr(address, "ipv4_mapped", None) or address, name[1]
+    host, port, *_ = name
+    if isinstance(host, str):
+        host, _, _zone = host.partition("%")
+    address = ip_address(host)
+    return getattr(address, "ipv4_mapped", None) or address, port
 
 
 def find_socket(local: TcpEndpoint, remote: TcpEndpoint) -> TcpSocket | None:
@@ -67,25 +70,28 @@ def find_socket(local: TcpEndpoint, remote: TcpEndpoint) -> TcpSocket | None:
 
 @functools.cache
 def _has_sock_diag() -> bool:
-    """A kernel without the module answers as if the socket did not exist, so ask for one
-    that does.
+    """Return whether the kernel answers sock_diag requests.
+
+    A kernel without the module answers as if the socket did not exist, so ask for one that does.
     """
-    with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", 0)) as known:
-        return _ask_kernel(to_endpoint(known.getsockname()), (IPv4Address(0), 0)) is not None
+    with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", 0)) as listener:
+        return _ask_kernel(to_endpoint(listener.getsockname()), (IPv4Address(0), 0)) is not None
     return False
 
 
 def _ask_kernel(local: TcpEndpoint, remote: TcpEndpoint) -> TcpSocket | None:
-    """Look up one socket.
+    """Look up one socket with a netlink request. Return None if there is no such socket.
 
-    The tables would take milliseconds on a large machine. Raises OSError if the kernel has no
-    sock_diag.
+    Reading the tables in /proc would take milliseconds on a large machine. Raises OSError if the
+    kernel has no sock_diag.
     """
-    family = socket.AF_INET if local[0].version == 4 else socket.AF_INET6
+    local_address, local_port = local
+    remote_address, remote_port = remote
+    family = socket.AF_INET if local_address.version == 4 else socket.AF_INET6
     request = struct.pack("=BBxxI", family, socket.IPPROTO_TCP, 0xFFFFFFFF)  # in any state
-    # Any interface, no cookie.
+    # The last two values mean: any interface, no cookie.
     request += struct.pack(
-        "!HH16s16sIq", local[1], remote[1], local[0].packed, remote[0].packed, 0, -1
+        "!HH16s16sIq", local_port, remote_port, local_address.packed, remote_address.packed, 0, -1
     )
     with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as kernel:
         kernel.send(
@@ -93,7 +99,8 @@ def _ask_kernel(local: TcpEndpoint, remote: TcpEndpoint) -> TcpSocket | None:
             + request
         )
         answer = kernel.recv(8192)
-    if _HEADER.unpack_from(answer)[1] == _NLMSG_ERROR:
+    _, message_type, *_ = _HEADER.unpack_from(answer)
+    if message_type == _NLMSG_ERROR:
         code = -struct.unpack_from("=i", answer, _HEADER.size)[0]
         if code != errno.ENOENT:
             raise OSError(code, os.strerror(code))
@@ -106,9 +113,8 @@ def iter_tcp_sockets() -> Iterator[TcpSocket]:
     """Yield all TCP sockets of this machine."""
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with contextlib.suppress(FileNotFoundError), open(table) as rows:
-            for _, local, remote, state, _, _, _, user, _, inode, *_ in map(
-                str.split, list(rows)[1:]
-            ):
+            for row in list(rows)[1:]:  # the first is the heading
+                _, local, remote, state, _, _, _, user, _, inode, *_ = row.split()
                 yield TcpSocket(
                     _parse_endpoint(local),
                     _parse_endpoint(remote),
@@ -118,16 +124,14 @@ def iter_tcp_sockets() -> Iterator[TcpSocket]:
 
 
 def _parse_endpoint(text: str) -> TcpEndpoint:
-    """The tables show an address as 32-bit words in the machine's byte order."""
-    words, _, port = text.partition(":")
-    return to_endpoint(
-        (
-            b"".join(
-                struct.pack("=I", int(words[at : at + 8], 16)) for at in range(0, len(words), 8)
-            ),
-            int(port, 16),
-        )
-    )
+    """Parse "ADDRESS:PORT" in hex from /proc/net/tcp or tcp6.
+
+    The address is a series of 32-bit words in the machine's byte order.
+    """
+    address, _, port = text.partition(":")
+    words = [int(address[start : start + 8], 16) for start in range(0, len(address), 8)]
+    packed_address = b"".join(struct.pack("=I", word) for word in words)
+    return to_endpoint((packed_address, int(port, 16)))
 
 
 def iter_own_sockets() -> Iterator[socket.socket]:
@@ -157,37 +161,28 @@ def iter_own_sockets() -> Iterator[socket.socket]:
 
 
 def is_own_address(address: IpAddress) -> bool:
-    """Whether the address belongs to this machine."""
-    with (
-        contextlib.suppress(OSError),
-        socket.socket(
-            socket.AF_INET if address.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM
-        ) as one,
-    ):
-        # Fails for other machines, unless the operator has set ip_nonlocal_bind.
-        one.bind((str(address), 0))
+    """Return whether the address belongs to this machine."""
+    family = socket.AF_INET if address.version == 4 else socket.AF_INET6
+    with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        # This fails for other machines, unless the operator has set ip_nonlocal_bind.
+        probe.bind((str(address), 0))
         if address.version == 4 and not address.is_loopback:
+            # So for IPv4, also look for a local route to it.
+            local_route = rf" {re.escape(str(address))}\n(?: +/.*\n)*? +/32 host LOCAL"
             with open("/proc/net/fib_trie") as routes:
-                return (
-                    re.search(
-                        rf" {re.escape(str(address))}\n(?: +/.*\n)*? +/32 host LOCAL", routes.read()
-                    )
-                    is not None
-                )
+                return re.search(local_route, routes.read()) is not None
         return True
     return False
 
 
-def was_reset(one: socket.socket) -> bool:
+def was_reset(sock: socket.socket) -> bool:
     """Whether the other end has aborted.
 
     What it sent before can still be read, but its port may belong to someone else by now.
     """
-    return one.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] not in (
-        ESTABLISHED,
-        CLOSE_WAIT,
-    )
+    state = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0]  # tcp_info's first byte
+    return state not in (ESTABLISHED, CLOSE_WAIT)
 
 
-def is_listening(one: socket.socket) -> bool:
-    return bool(one.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
+def is_listening(sock: socket.socket) -> bool:
+    return bool(sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))

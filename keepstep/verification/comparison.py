@@ -24,11 +24,13 @@ from keepstep.verification.sketch import (
 
 CLOSE = 0.01  # the largest distance that counts as rounding
 DIFFERS = 0.03  # the smallest that counts as a fault, if it is typical of the arrays
-DIFFERS_ALONE = 0.25  # likewise for one array, while the others show rounding
+DIFFERS_ALONE = 0.25  # the same for a single array, while the others show only rounding
 FEWEST_CHANGED = 24  # elements, for a distance that single roundings cannot move
 LARGEST = 1e100  # stands for NaN and infinity
 MOST_UPDATES = 16  # in one step; more may amplify rounding to any distance
-MAX_NAMED = 4
+MAX_NAMED = 4  # values in one sentence
+_ARRAY_KINDS = (ReadingKind.WEIGHT, ReadingKind.ARRAY, ReadingKind.MINOR)
+_MAYBE_TIMES = (ReadingKind.NUMBER, ReadingKind.HINT)
 
 
 class ValueDistance(NamedTuple):
@@ -40,10 +42,11 @@ class ValueDistance(NamedTuple):
     path: str
     kind: ReadingKind
     is_equal: bool
-    raw: float
-    total: float  # beyond ``resolution``
+    raw: float  # the distance of all elements
+    total: float  # the part of that which the spacing of its type cannot explain
     resolution: float  # the spacing of its type
-    # Without the eighth of the elements that differ most. None if rounding could dominate it.
+    # The distance without the eighth of the elements that differ most. None unless the value is a
+    # major array with many changed elements, because rounding could dominate it.
     trimmed: float | None
 
 
@@ -64,7 +67,8 @@ def compare_step(
 ) -> StepComparison:
     """Compare two results of the step that began with ``before``. Only paths that both have count.
 
-    ``device_updates``: how many updates the step has made on an accelerator."""
+    ``device_updates``: how many updates the step has made on an accelerator.
+    """
     first = {path: reading for path, reading in first.items() if path in repeated}
     if not has_trained(before, first):
         return StepComparison(
@@ -75,47 +79,47 @@ def compare_step(
             measure_distance(path, before.get(path), reading, repeated[path])
             for path, reading in first.items()
         ]
-    deciding = [
-        each for each in distances if each.kind not in (ReadingKind.NUMBER, ReadingKind.HINT)
-    ]
-    has_arrays = any(each.kind is not ReadingKind.RATE for each in deciding)
-    if not has_arrays:
-        deciding = [each for each in distances if each.kind is not ReadingKind.HINT]
+
+    # Numbers and hints may be times. So hints never decide, and numbers only without arrays.
+    has_arrays = any(distance.kind in _ARRAY_KINDS for distance in distances)
+    ignored_kinds = _MAYBE_TIMES if has_arrays else (ReadingKind.HINT,)
+    deciding = [distance for distance in distances if distance.kind not in ignored_kinds]
     verification, decisive = judge_distances(deciding)
-    tolerance = CLOSE if verification.has_passed else 0.0
-    hints = [
-        each.path
-        for each in distances
-        if each.kind in (ReadingKind.NUMBER, ReadingKind.HINT)
-        and each.total > tolerance
-        and each is not decisive
-    ]
-    others = ", ".join(_describe_values(path, first, repeated) for path in hints[:MAX_NAMED])
+    other_paths = _find_other_differences(distances, verification, decisive)
+    others = ", ".join(_describe_values(path, first, repeated) for path in other_paths)
+
     if verification.has_passed and others and not has_arrays:
-        return StepComparison(
-            Verification.UNVERIFIED,
-            f"changed no array of a part, and these values differ: {others}",
+        detail = f"changed no array of a part, and these values differ: {others}"
+        return StepComparison(Verification.UNVERIFIED, detail)
+    # No kernel rounds a learning rate, so its difference is a fault after any number of updates.
+    may_be_amplified = verification is Verification.DIFFERS and device_updates > MOST_UPDATES
+    if may_be_amplified and decisive and decisive.kind is not ReadingKind.RATE:
+        detail = (
+            f"differs in {decisive.path}, but its {device_updates} updates may amplify rounding"
         )
-    if (
-        verification is Verification.DIFFERS
-        and device_updates > MOST_UPDATES
-        and decisive
-        and decisive.kind is not ReadingKind.RATE
-    ):
-        return StepComparison(
-            Verification.UNVERIFIED,
-            f"differs in {decisive.path}, but its {device_updates} updates may amplify rounding",
-        )
+        return StepComparison(Verification.UNVERIFIED, detail)
+
     detail = _describe_result(verification, decisive, first, repeated)
     if verification.has_passed:
-        detail += _describe_scope([each.path for each in deciding], before, first)
-    if others:
-        detail += (
-            f". These values differ, as times would: {others}"
-            if verification.has_passed
-            else f". Also different: {others}"
-        )
+        detail += _describe_scope([distance.path for distance in deciding], before, first)
+        if others:
+            detail += f". These values differ, as times would: {others}"
+    elif others:
+        detail += f". Also different: {others}"
     return StepComparison(verification, detail, decisive.path if decisive else None)
+
+
+def _find_other_differences(
+    distances: list[ValueDistance], verification: Verification, decisive: ValueDistance | None
+) -> list[str]:
+    """Return the paths of a few numbers and hints that differ too, to name in the verdict."""
+    tolerance = CLOSE if verification.has_passed else 0.0
+    paths = [
+        distance.path
+        for distance in distances
+        if distance.kind in _MAYBE_TIMES and distance.total > tolerance and distance is not decisive
+    ]
+    return paths[:MAX_NAMED]
 
 
 def measure_distance(
@@ -123,132 +127,152 @@ def measure_distance(
 ) -> ValueDistance:
     """Measure how far apart two runs of a step have left one value.
 
-    A value that is new in this step, or has another size than before, counts as changed from
-    zero.
+    A value that is new in this step, or has another size than before, counts as changed from zero.
     """
-    old = _to_floats(first)
-    new = _to_floats(repeated)
-    if len(old) != len(new):
-        return ValueDistance(path, first.kind, False, math.inf, math.inf, 0.0, None)
-    base = (
-        _to_floats(before)
-        if before is not None and np.size(before.values) == len(old)
-        else np.zeros(len(old))
-    )
-    changed = (old != base) | (new != base)
-    change = abs(old - base)[changed]
-    error = abs(new - old)[changed]
-    spacing = first.epsilon * np.maximum(abs(old), abs(new))[changed]
+    first_values = _to_floats(first)
+    repeated_values = _to_floats(repeated)
+    if len(first_values) != len(repeated_values):
+        return ValueDistance(
+            path,
+            first.kind,
+            is_equal=False,
+            raw=math.inf,
+            total=math.inf,
+            resolution=0.0,
+            trimmed=None,
+        )
+    if before is not None and np.size(before.values) == len(first_values):
+        start_values = _to_floats(before)
+    else:
+        start_values = np.zeros(len(first_values))
+
+    # Only the elements that either run has changed count.
+    changed = (first_values != start_values) | (repeated_values != start_values)
+    update = abs(first_values - start_values)[changed]
+    error = abs(repeated_values - first_values)[changed]
+    spacing = first.epsilon * np.maximum(abs(first_values), abs(repeated_values))[changed]
     trimmed = None
     if first.kind in (ReadingKind.WEIGHT, ReadingKind.ARRAY) and len(error) >= FEWEST_CHANGED:
-        kept = np.argsort(error)[: -(len(error) // 8 + 2)]
-        trimmed = _divide_sums(error[kept], change[kept])
-    total = _divide_sums((error - spacing).clip(0), change)
+        outliers = len(error) // 8 + 2
+        kept = np.argsort(error)[:-outliers]
+        trimmed = _divide_sums(error[kept], update[kept])
     return ValueDistance(
         path,
         first.kind,
-        readings_equal(first, repeated),
-        _divide_sums(error, change),
-        total,
-        _divide_sums(spacing, change),
-        trimmed,
+        is_equal=readings_equal(first, repeated),
+        raw=_divide_sums(error, update),
+        total=_divide_sums((error - spacing).clip(0), update),
+        resolution=_divide_sums(spacing, update),
+        trimmed=trimmed,
     )
 
 
 def judge_distances(distances: list[ValueDistance]) -> tuple[Verification, ValueDistance | None]:
-    """Return the verdict, and the value that has decided it."""
-    unequal = [each for each in distances if not each.is_equal]
+    """Return the verdict, and the value that has decided it, or None if all are equal."""
+    unequal = [distance for distance in distances if not distance.is_equal]
     if not unequal:
         return Verification.EXACT, None
-    for each in unequal:
-        if each.kind is ReadingKind.RATE and each.total >= DIFFERS:
-            return Verification.DIFFERS, each
-    large = [each for each in unequal if each.trimmed is not None]
-    if large:  # kernels may round in other ways; then small ones prove nothing
+    for distance in unequal:
+        if distance.kind is ReadingKind.RATE and distance.total >= DIFFERS:
+            return Verification.DIFFERS, distance
+
+    # If large arrays differ, kernels may round in other ways. Then small values prove no fault,
+    # but one that is far off prevents a pass.
+    large = [distance for distance in unequal if distance.trimmed is not None]
+    if large:
         verification, decisive = _judge_large_arrays(large)
-        doubtful = [
-            each
-            for each in unequal
-            if each.kind is not ReadingKind.MINOR and each.total >= DIFFERS_ALONE
-        ]
-        return (
-            (Verification.UNVERIFIED, doubtful[0])
-            if verification.has_passed and doubtful
-            else (verification, decisive)
-        )
-    for each in unequal:
-        if each.total >= DIFFERS:
-            return Verification.DIFFERS, each
-    worst = max(unequal, key=lambda each: each.total + each.resolution)
-    return (
-        Verification.CLOSE if worst.total + worst.resolution <= CLOSE else Verification.UNVERIFIED,
-        worst,
-    )
+        if verification.has_passed:
+            for distance in unequal:
+                if distance.kind is not ReadingKind.MINOR and distance.total >= DIFFERS_ALONE:
+                    return Verification.UNVERIFIED, distance
+        return verification, decisive
+
+    for distance in unequal:
+        if distance.total >= DIFFERS:
+            return Verification.DIFFERS, distance
+    # A coarse type could hide a fault, so its resolution counts against a pass.
+    worst = max(unequal, key=lambda distance: distance.total + distance.resolution)
+    if worst.total + worst.resolution <= CLOSE:
+        return Verification.CLOSE, worst
+    return Verification.UNVERIFIED, worst
 
 
 def _judge_large_arrays(unequal: list[ValueDistance]) -> tuple[Verification, ValueDistance]:
-    # A coarse type leaves most elements equal.
-    trimmed = {each: each.trimmed for each in unequal if each.trimmed}
-    if trimmed and (median(trimmed.values()) >= DIFFERS or max(trimmed.values()) >= DIFFERS_ALONE):
-        return Verification.DIFFERS, next(each for each in trimmed if trimmed[each] >= DIFFERS)
-    ordered = sorted(unequal, key=lambda each: each.raw)
-    typical = ordered[(len(ordered) - 1) // 2]
-    if typical.raw <= CLOSE and all(
-        trimmed.get(each, 0.0) <= CLOSE and each.total < DIFFERS for each in unequal
-    ):
+    """Return the verdict on arrays that have a trimmed distance, and the one that decided it."""
+    # Leave out trimmed distances of 0, because a coarse type leaves most elements equal.
+    trimmed = {array: array.trimmed for array in unequal if array.trimmed}
+    if trimmed:
+        is_fault_typical = median(trimmed.values()) >= DIFFERS
+        is_one_far_off = max(trimmed.values()) >= DIFFERS_ALONE
+        if is_fault_typical or is_one_far_off:
+            first_faulty = next(array for array in trimmed if trimmed[array] >= DIFFERS)
+            return Verification.DIFFERS, first_faulty
+
+    by_distance = sorted(unequal, key=lambda array: array.raw)
+    typical = by_distance[(len(by_distance) - 1) // 2]  # the lower median
+    are_all_near = all(
+        trimmed.get(array, 0.0) <= CLOSE and array.total < DIFFERS for array in unequal
+    )
+    if typical.raw <= CLOSE and are_all_near:
         return Verification.CLOSE, typical
-    return Verification.UNVERIFIED, ordered[-1]
+    return Verification.UNVERIFIED, by_distance[-1]
 
 
 def _to_floats(reading: SampleReading) -> Any:
+    """Return the reading's values as a vector of finite 64-bit floats."""
     values = np.atleast_1d(np.asarray(reading.values, np.float64))
     return np.nan_to_num(values, nan=LARGEST).clip(-LARGEST, LARGEST)
 
 
-def _divide_sums(parts: Any, whole: Any) -> float:
-    if not parts.any():
+def _divide_sums(numerators: Any, denominators: Any) -> float:
+    """Return the ratio of the sums of two arrays. 0 / 0 is 0, and anything else / 0 is infinity."""
+    if not numerators.any():
         return 0.0
-    return float(parts.sum()) / float(whole.sum()) if whole.any() else math.inf
+    return float(numerators.sum()) / float(denominators.sum()) if denominators.any() else math.inf
 
 
 def _describe_result(
     result: Verification, decisive: ValueDistance | None, first: StateSample, repeated: StateSample
 ) -> str:
+    """Return the verdict in words that continue a sentence about the step."""
     if decisive is None:
         return "had the same result as before the restart, bit for bit"
-    figure = decisive.raw
+    share = decisive.raw
     if result is Verification.CLOSE:
         return (
             "had the same result as before the restart, within the tolerance for rounding "
-            f"({figure * 100:.2g} % of its update)"
+            f"({share * 100:.2g} % of its update)"
         )
     value = _describe_values(decisive.path, first, repeated)
-    if np.size(first[decisive.path].values) > 1 and 0 < figure < math.inf:
-        value += f", by {figure * 100:.1f} % of its update"
+    if np.size(first[decisive.path].values) > 1 and 0 < share < math.inf:
+        value += f", by {share * 100:.1f} % of its update"
     if result is Verification.UNVERIFIED:
         return f"differs in {value}. That may be rounding or a small fault"
     return f"had another result than before the restart. The first part that differs is {value}"
 
 
 def _describe_scope(paths: list[str], before: StateSample, first: StateSample) -> str:
-    """Name the parts that the step has changed, and the weights about whose updates it says
-    nothing.
+    """Return words for a pass that say what it covers.
+
+    They name the parts that the step has changed, and a few weights that it has left alone.
     """
     changed = [
         path
         for path in paths
         if path not in before or not readings_equal(before[path], first[path])
     ]
-    idle = [
+    idle_weights = [
         path for path in paths if path not in changed and first[path].kind is ReadingKind.WEIGHT
     ]
-    text = ", in samples of " + ", ".join(dict.fromkeys(path.partition("/")[0] for path in changed))
-    return (
-        f"{text}. It did not change the samples of {', '.join(idle[:MAX_NAMED])}" if idle else text
-    )
+    changed_parts = dict.fromkeys(path.partition("/")[0] for path in changed)
+    text = ", in samples of " + ", ".join(changed_parts)
+    if idle_weights:
+        text += f". It did not change the samples of {', '.join(idle_weights[:MAX_NAMED])}"
+    return text
 
 
 def _describe_values(path: str, first: StateSample, repeated: StateSample) -> str:
+    """Return the path, with its value in both runs if it is a single number."""
     old = np.ravel(first[path].values)
     new = np.ravel(repeated[path].values)
     return f"{path} ({old[0]:.6g}, now {new[0]:.6g})" if len(old) == len(new) == 1 else path

@@ -8,8 +8,8 @@ from keepstep.verification.sketch import ReadingKind, StateSample, readings_equa
 class NanWatch:
     """Detects from samples that NaN has ruined a stage's weights.
 
-    An array that has NaN in its first sample may hold it on purpose. So may a buffer, and so may
-    any array hold infinity.
+    A buffer may hold NaN on purpose, and so may an array that has it in its first sample. Any
+    array may hold infinity.
 
     ``follows_nan``: the restored state or the stage before was ruined, so NaN in the first sample
     is not on purpose.
@@ -17,60 +17,66 @@ class NanWatch:
 
     def __init__(self, follows_nan: bool = False) -> None:
         self._follows_nan = follows_nan
-        self._ruined: set[str] = set()  # paths with NaN, while the weights count as ruined
-        self._first: StateSample = {}
-        self._clean: set[str] = set()  # paths without NaN in their first sample
-        self._trained: set[str] = set()  # of these, the ones that have changed without getting NaN
+        self._ruined_paths: set[str] = set()  # paths with NaN, while the weights count as ruined
+        self._first_readings: StateSample = {}
+        self._clean_paths: set[str] = set()  # paths without NaN in their first sample
+        self._trained_paths: set[str] = (
+            set()
+        )  # of these, the ones that have changed without getting NaN
 
     def is_ruined(self, sample: StateSample) -> bool | None:
         """Return whether NaN has ruined the weights, or None if the sample proves nothing."""
-        floats = {path: reading for path, reading in sample.items() if reading.epsilon}
-        weights = {
-            path: reading for path, reading in floats.items() if reading.kind is ReadingKind.WEIGHT
-        }
-        counts = self._count_nan(
-            weights
-            or {
-                path: reading
-                for path, reading in floats.items()
-                if reading.kind is ReadingKind.ARRAY
-            }
-        )
-        if self._follows_nan and counts:
-            self._follows_nan, self._ruined = False, {path for path in counts if counts[path]}
-        restored = {path for path in self._ruined if counts.get(path) == 0}
-        if self._ruined and not restored:  # a sample may lack some parts
+        weights = _select_floats(sample, ReadingKind.WEIGHT)
+        nan_counts = self._count_nan(weights or _select_floats(sample, ReadingKind.ARRAY))
+        paths_with_nan = {path for path, count in nan_counts.items() if count}
+        if self._follows_nan and nan_counts:
+            self._follows_nan = False
+            self._ruined_paths = paths_with_nan
+        # The weights stay ruined until we see one without its NaN. A sample may lack some parts.
+        healed_paths = {path for path in self._ruined_paths if nan_counts.get(path) == 0}
+        if self._ruined_paths and not healed_paths:
             return True
-        self._clean |= restored
-        is_ruined = self._judge(counts, are_weights=bool(weights))
-        self._ruined = {path for path in counts if counts[path]} if is_ruined else set()
+        self._clean_paths |= healed_paths
+        is_ruined = self._judge(nan_counts, are_weights=bool(weights))
+        self._ruined_paths = paths_with_nan if is_ruined else set()
         return is_ruined
 
-    def _judge(self, counts: dict[str, int], are_weights: bool) -> bool | None:
+    def _judge(self, nan_counts: dict[str, int], are_weights: bool) -> bool | None:
+        """Return whether these counts of NaN by path mean ruin, or None if they cannot tell."""
         if are_weights:
-            return any(counts.get(path) for path in self._clean) or self._is_mostly_nan(
-                counts, set(counts)
-            )
-        # A plain tree does not say which arrays are weights. Those that train are most of those
-        # that change.
-        paths = self._trained or self._clean
-        return None if paths.isdisjoint(counts) else self._is_mostly_nan(counts, paths)
+            has_new_nan = any(nan_counts.get(path) for path in self._clean_paths)
+            return has_new_nan or self._is_mostly_nan(nan_counts, set(nan_counts))
+        # A plain tree does not say which arrays are weights. But most of those that change are.
+        paths = self._trained_paths or self._clean_paths
+        if paths.isdisjoint(nan_counts):
+            return None
+        return self._is_mostly_nan(nan_counts, paths)
 
     def _count_nan(self, sample: StateSample) -> dict[str, int]:
+        """Return the number of NaN in each reading. Note which paths are clean, and which train."""
         counts = {}
         for path, reading in sample.items():
-            # Three times as fast as NumPy's sum.
-            counts[path] = (reading.values != reading.values).tobytes().count(1)
-            first = self._first.setdefault(path, reading)
-            if counts[path] or path in self._trained:
+            is_nan = reading.values != reading.values
+            counts[path] = is_nan.tobytes().count(1)  # three times as fast as NumPy's sum
+            first = self._first_readings.setdefault(path, reading)
+            if counts[path] or path in self._trained_paths:
                 continue
             if first is reading:
-                self._clean.add(path)
-            elif path in self._clean and not readings_equal(first, reading):
-                self._trained.add(path)
+                self._clean_paths.add(path)
+            elif path in self._clean_paths and not readings_equal(first, reading):
+                self._trained_paths.add(path)
         return counts
 
-    def _is_mostly_nan(self, counts: dict[str, int], paths: set[str]) -> bool:
-        return 2 * sum(counts.get(path, 0) for path in paths) > sum(
-            len(self._first[path].values) for path in paths
-        )
+    def _is_mostly_nan(self, nan_counts: dict[str, int], paths: set[str]) -> bool:
+        nan_count = sum(nan_counts.get(path, 0) for path in paths)
+        value_count = sum(len(self._first_readings[path].values) for path in paths)
+        return 2 * nan_count > value_count
+
+
+def _select_floats(sample: StateSample, kind: ReadingKind) -> StateSample:
+    """Return the readings of this kind, except those of integers, which have no epsilon."""
+    return {
+        path: reading
+        for path, reading in sample.items()
+        if reading.epsilon and reading.kind is kind
+    }

@@ -7,13 +7,17 @@ from __future__ import annotations
 
 import sys
 from functools import cache, cached_property, lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.snapshot.transfer.host_copy import host_bytes
 from keepstep.state.arrays import is_jax_array, is_number, isinstance_by_name, local_shard
 from keepstep.verification.sketch import SampleReading, SelectedLeaves, StateSample, pack_sample
 
-# Neighbors share a cache line.
+if TYPE_CHECKING:
+    import jax
+    import torch
+
+# We read runs of neighboring elements, because these share a cache line.
 RUNS = 32
 RUN_LENGTH = 8
 ELEMENTS = RUNS * RUN_LENGTH  # of an array
@@ -27,26 +31,29 @@ class LateSample:
 
     def __init__(self, leaves: SelectedLeaves) -> None:
         self._sample: StateSample = {}
-        self._events: list[Any] = []
-        tensors: dict[Any, dict[str, Any]] = {}  # by device and type
+        self._events: list[torch.Event] = []
+        # The sampled tensors by (device, dtype) and path. Each group needs only one download.
+        groups: dict[Any, dict[str, torch.Tensor]] = {}
         for path, kind, leaf in leaves:
             if is_number(leaf):
                 self._sample[path] = SampleReading(kind, float(leaf))
             elif isinstance_by_name(leaf, "torch.Tensor"):
-                taken = _take_torch(leaf)
+                taken = _sample_torch(leaf)
                 if isinstance_by_name(taken, "numpy.ndarray"):
                     self._sample[path] = SampleReading(kind, taken, _find_epsilon(taken.dtype))
                 elif taken is not None:
-                    tensors.setdefault((taken.device, taken.dtype), {})[path] = taken
+                    groups.setdefault((taken.device, taken.dtype), {})[path] = taken
+                    # ``_download`` fills in the values.
                     self._sample[path] = SampleReading(kind, None, _find_epsilon(taken.dtype))
-            elif (values := _take_other(leaf)) is not None:
+            elif (values := _sample_other(leaf)) is not None:
                 self._sample[path] = SampleReading(
                     kind, values.real.astype(float), _find_epsilon(values.dtype)
                 )
-        for alike in tensors.values():
-            self._download(alike)
+        for group in groups.values():
+            self._download(group)
 
-    def _download(self, tensors: dict[str, Any]) -> None:
+    def _download(self, tensors: dict[str, torch.Tensor]) -> None:
+        """Start one copy to the host for these tensors, and let their readings point into it."""
         torch = sys.modules["torch"]
         joined = torch.cat(list(tensors.values()))
         if joined.dtype is torch.bfloat16:  # NumPy lacks it
@@ -78,81 +85,86 @@ class LateSample:
 
 
 @lru_cache(maxsize=256)
-def _find_places(size: int, device: Any = None) -> Any:
-    """Return flat indices, as a torch tensor if there is a ``device``.
+def _sample_indices(size: int, device: torch.device | None = None) -> Any:
+    """Return the flat indices that we sample in an array of ``size`` elements.
 
-    They are computed there, because an upload would wait.
+    With a ``device``, they are a torch tensor that is computed there, because an upload would wait.
     """
     import numpy as np
 
     count = min(size, ELEMENTS)
-    numbers = (
+    positions = (
         np.arange(count) if device is None else sys.modules["torch"].arange(count, device=device)
     )
     if size <= ELEMENTS:
-        return numbers
-    run = numbers // RUN_LENGTH
-    gap = size // RUNS
-    # Knuth's multiplicative hash; else all runs may lie in the same columns.
-    shift = run * 2654435761 % (gap - RUN_LENGTH + 1)
-    return run * gap + shift + numbers % RUN_LENGTH
+        return positions
+    run = positions // RUN_LENGTH
+    run_spacing = size // RUNS
+    # Shift each run by Knuth's multiplicative hash. Otherwise all may lie in the same columns.
+    shift = run * 2654435761 % (run_spacing - RUN_LENGTH + 1)
+    return run * run_spacing + shift + positions % RUN_LENGTH
 
 
 @cache
 def _find_epsilon(dtype: Any) -> float:
+    """Return the relative spacing of a dtype of NumPy or torch, or 0 unless it is a float type."""
     import numpy as np
 
     if not isinstance(dtype, np.dtype):
         return float(sys.modules["torch"].finfo(dtype).eps) if dtype.is_floating_point else 0.0
-    return (
-        float(sys.modules.get("ml_dtypes", np).finfo(dtype).eps) if "float" in dtype.name else 0.0
-    )
+    if "float" not in dtype.name:
+        return 0.0
+    library = sys.modules.get("ml_dtypes", np)  # only ml_dtypes knows types such as bfloat16
+    return float(library.finfo(dtype).eps)
 
 
-def _take_torch(tensor: Any) -> Any:
-    """Return a tensor, a NumPy array if that is faster, or None."""
+def _sample_torch(tensor: torch.Tensor) -> Any:
+    """Return the sampled elements of this rank's shard, or None if they cannot be read.
+
+    They are a tensor on the same device, or a NumPy array if that is faster.
+    """
     import numpy as np
 
     torch = sys.modules["torch"]
-    plain = torch.Tensor, torch.nn.Parameter
-    if type(tensor) not in plain or hasattr(tensor, "ds_tensor"):
+    plain_types = torch.Tensor, torch.nn.Parameter
+    if type(tensor) not in plain_types or hasattr(tensor, "ds_tensor"):
         tensor = local_shard(tensor)
-    if type(tensor) not in plain:
+    if type(tensor) not in plain_types:
         return None
-    # An error here must not leave a sample of only the small arrays.
-    places = _find_places(tensor.numel(), tensor.device)
+    # Keep this outside of the ``try``: an error here must not leave a sample of only small arrays.
+    indices = _sample_indices(tensor.numel(), tensor.device)
     try:
-        # FSDP frees what it has gathered.
+        # FSDP frees the memory of what it has gathered. A view into that still has an offset.
         if not tensor.data_ptr() or (
             tensor.storage_offset() and not tensor.untyped_storage().size()
         ):
             return None
         if tensor.dtype is torch.float32 and (data := host_bytes(tensor)):
-            return np.frombuffer(data, np.float32).take(_find_places(tensor.numel()))
-        return tensor.detach().take(places)
+            return np.frombuffer(data, np.float32).take(_sample_indices(tensor.numel()))
+        return tensor.detach().take(indices)
     except RuntimeError:  # sparse, or of a type that has no such kernel
         return None
 
 
-def _take_other(array: Any) -> Any:
+def _sample_other(array: Any) -> Any:
+    """Return the sampled elements of an array of NumPy, JAX or TensorFlow, or None."""
     import numpy as np
 
     if is_jax_array(array):
-        return _take_jax(array)
+        return _sample_jax(array)
     if not isinstance(array, np.ndarray):
         tf = sys.modules["tensorflow"]
         array = tf.convert_to_tensor(local_shard(array))
-        if "CPU" not in array.device:
-            array = tf.gather(tf.reshape(array, [-1]), _find_places(array.shape.num_elements()))
+        if "CPU" not in array.device:  # pick the elements there, so that we download only these
+            array = tf.gather(tf.reshape(array, [-1]), _sample_indices(array.shape.num_elements()))
         array = np.asarray(array)
-    return (
-        None
-        if array.dtype.hasobject or array.dtype.kind == "S"
-        else array.flat[_find_places(array.size)]
-    )
+    if array.dtype.hasobject or array.dtype.kind == "S":  # objects or strings
+        return None
+    return array.flat[_sample_indices(array.size)]
 
 
-def _take_jax(array: Any) -> Any:
+def _sample_jax(array: jax.Array) -> Any:
+    """Return the sampled elements of the first local shard, or None if it has none to read."""
     import numpy as np
 
     jax = sys.modules["jax"]
@@ -165,13 +177,14 @@ def _take_jax(array: Any) -> Any:
     shard = array.addressable_data(0)
     if shard.size > ELEMENTS and jax.default_backend() != "cpu":
         return np.asarray(compile_jax_take()(shard))
-    return np.asarray(shard).flat[_find_places(shard.size)]
+    return np.asarray(shard).flat[_sample_indices(shard.size)]
 
 
 @cache
 def compile_jax_take() -> Any:
+    """Return a compiled function that picks the sampled elements of a shard on its device."""
     import numpy as np
 
     return sys.modules["jax"].jit(
-        lambda shard: shard[np.unravel_index(_find_places(shard.size), shard.shape)]
+        lambda shard: shard[np.unravel_index(_sample_indices(shard.size), shard.shape)]
     )

@@ -13,15 +13,15 @@ from keepstep.verification.sketch import ReadingKind, SelectedLeaves
 
 _Item = TypeVar("_Item")
 
-# Of a part.
+# How many values of one part we sample.
 MAJOR_ARRAYS = 4
 MINOR_ARRAYS = 2
 NUMBERS = 8
-# To visit in a tree.
+# How much of a tree we visit.
 MAX_KEYS = 16
 MAX_LEAVES = 96
 MAX_DEPTH = 8
-LARGE_MAPPING = 4096  # of such a one, we see only the first keys
+LARGE_MAPPING = 4096  # of a larger mapping, we see only this many keys
 
 
 def pick_evenly(items: Sequence[_Item], count: int) -> list[_Item]:
@@ -37,24 +37,25 @@ def pick_evenly(items: Sequence[_Item], count: int) -> list[_Item]:
 def choose_arrays(
     arrays: Mapping[_Item, Any], kind: ReadingKind, count: int = MAJOR_ARRAYS
 ) -> dict[_Item, ReadingKind]:
-    """Return the keys of ``count`` matrices as ``kind``, and those of a few other arrays.
+    """Choose the arrays to sample, and return the kind of reading for each, by its key.
 
-    Without matrices, all arrays are alike.
+    Up to ``count`` matrices get ``kind``, and a few vectors or scalars are MINOR. Without matrices,
+    those take their place.
     """
     matrices = [key for key, array in arrays.items() if len(array.shape) > 1]
     others = [key for key, array in arrays.items() if len(array.shape) <= 1]
     if not matrices:
         return dict.fromkeys(pick_evenly(others, count), kind)
-    return dict.fromkeys(pick_evenly(matrices, count), kind) | dict.fromkeys(
-        pick_evenly(others, MINOR_ARRAYS), ReadingKind.MINOR
-    )
+    major = dict.fromkeys(pick_evenly(matrices, count), kind)
+    minor = dict.fromkeys(pick_evenly(others, MINOR_ARRAYS), ReadingKind.MINOR)
+    return major | minor
 
 
 def select_from_state(part: Any) -> SelectedLeaves:
     """Select the leaves to sample from a tree, a random generator, or a part's ``state_dict``."""
     numbers = []
     arrays = {}
-    for path, leaf in _walk(get_part_state(part), "", MAX_DEPTH, MAX_LEAVES):
+    for path, leaf in _walk_sparsely(get_part_state(part), "", MAX_DEPTH, MAX_LEAVES):
         if is_number(leaf):
             numbers.append((path, ReadingKind.NUMBER, leaf))
         elif is_array(leaf):
@@ -66,8 +67,11 @@ def select_from_state(part: Any) -> SelectedLeaves:
     ]
 
 
-def _walk(node: Any, path: str, depth: int, budget: int) -> Iterator[tuple[str, Any]]:
-    """Yield about ``budget`` leaves. The children of a node share it."""
+def _walk_sparsely(node: Any, path: str, depth: int, budget: int) -> Iterator[tuple[str, Any]]:
+    """Yield (path, leaf) for about ``budget`` leaves, down to ``depth`` levels.
+
+    The children of a node share its budget. A long list gives only three items and its length.
+    """
     children: list[tuple[Any, Any]]
     if not depth or not isinstance(node, dict | list | tuple | deque):
         yield path, node
@@ -85,4 +89,4 @@ def _walk(node: Any, path: str, depth: int, budget: int) -> Iterator[tuple[str, 
         children = list(enumerate(node))
     children = pick_evenly(children, min(MAX_KEYS, max(2, budget)))
     for key, child in children:
-        yield from _walk(child, f"{path}/{key}", depth - 1, budget // len(children))
+        yield from _walk_sparsely(child, f"{path}/{key}", depth - 1, budget // len(children))

@@ -46,16 +46,10 @@ def pack_sample(sample: StateSample) -> bytes:
     rows = []
     chunks = []
     for path, (kind, values, epsilon) in sample.items():
-        chunks.append(_to_bytes(values))
-        rows.append(
-            (
-                path,
-                kind,
-                epsilon,
-                "d" if isinstance(values, float) else values.dtype.char,
-                len(chunks[-1]),
-            )
-        )
+        data = _to_bytes(values)
+        type_code = "d" if isinstance(values, float) else values.dtype.char
+        chunks.append(data)
+        rows.append((path, kind, epsilon, type_code, len(data)))
     return b"".join([_encode_rows(tuple(rows)), *chunks])
 
 
@@ -72,16 +66,15 @@ def unpack_sample(data: bytes) -> tuple[StateSample, bytes]:
     import numpy as np
 
     rows, rest = split_sample(data)
-    return {
+    sample = {
         path: SampleReading(ReadingKind(kind), np.frombuffer(values, dtype), float(epsilon))
         for path, kind, epsilon, dtype, values in rows
-    }, rest
+    }
+    return sample, rest
 
 
 def split_sample(data: bytes) -> tuple[list[tuple[Any, ...]], bytes]:
-    """Like ``unpack_sample``, but return rows of (path, kind, epsilon, type, bytes), which needs no
-    NumPy.
-    """
+    """Like ``unpack_sample``, without NumPy: return rows of (path, kind, epsilon, type, bytes)."""
     line, _, data = data.partition(b"\n")
     rows = []
     rest = memoryview(data)

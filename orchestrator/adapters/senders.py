@@ -20,7 +20,7 @@ from orchestrator.core.notifications.messages import Notification
 from orchestrator.core.notifications.receivers import MAIL, WEBHOOKS, url_problem, url_scheme
 
 TIMEOUT_S = 10.0
-BAD_NOTIFICATION = frozenset({400, 413, 422})  # repeating it would only hold up the others
+REJECTED_STATUSES = frozenset({400, 413, 422})  # a retry would only hold up other notifications
 # Discord refuses more than 2000.
 CHAT_CHARACTERS = 1500
 SUBJECT_CHARACTERS = 120
@@ -53,7 +53,7 @@ def check_url(url: str) -> None:
     if problem is not None:
         raise DeliveryError(problem)
     if url_scheme(url) not in WEBHOOKS:
-        _apprise(url)
+        _build_apprise(url)
         return
     try:
         host = httpx.URL(url).host
@@ -72,9 +72,9 @@ def send_notification(notification: Notification, url: str, secret: str | None =
     _keep_urls_out_of_logs()
     try:
         if url_scheme(url) in WEBHOOKS:
-            _post(notification, url, secret)
+            _post_to_webhook(notification, url, secret)
         else:
-            _notify(notification, url)
+            _send_with_apprise(notification, url)
     except DeliveryError:
         raise
     except Exception as error:
@@ -87,7 +87,7 @@ def _keep_urls_out_of_logs() -> None:
     logging.getLogger("apprise").propagate = False
 
 
-def _post(notification: Notification, url: str, secret: str | None) -> None:
+def _post_to_webhook(notification: Notification, url: str, secret: str | None) -> None:
     at = (
         datetime.fromtimestamp(notification.at, UTC)
         .isoformat(timespec="milliseconds")
@@ -116,11 +116,11 @@ def _post(notification: Notification, url: str, secret: str | None) -> None:
         if not answer.is_success:
             raise DeliveryError(
                 f"the receiver answered with status {answer.status_code}",
-                answer.status_code in BAD_NOTIFICATION,
+                is_final=answer.status_code in REJECTED_STATUSES,
             )
 
 
-def _apprise(url: str) -> Any:
+def _build_apprise(url: str) -> Any:
     """Return an Apprise object with this one service. Raises DeliveryError."""
     try:
         import apprise
@@ -150,33 +150,39 @@ def _apprise(url: str) -> Any:
             f"names {len(service)} recipients or channels, but a target has one; "
             "add a target for each, or use cc for mail"
         )
-    service.socket_connect_timeout = service.socket_read_timeout = TIMEOUT_S
+    service.socket_connect_timeout = TIMEOUT_S
+    service.socket_read_timeout = TIMEOUT_S
     service.discovery = False  # with it, a Matrix server could name any other address
     return apprise.Apprise(service, asset=asset)
 
 
-def _notify(notification: Notification, url: str) -> None:
+def _send_with_apprise(notification: Notification, url: str) -> None:
     text = " ".join(notification.text.split())
     if url_scheme(url) in MAIL:
-        title = f"KeepStep: {text.partition('. See `')[0][:SUBJECT_CHARACTERS]}"
+        summary, _, _ = text.partition(". See `")  # the subject leaves out the command to run
+        title = f"KeepStep: {summary[:SUBJECT_CHARACTERS]}"
         body = text
     else:
         title = ""
         body = text.translate(HARMLESS)[:CHAT_CHARACTERS]
-    with _apprise(url).notify(body, title, body_format="text", log_level=logging.DEBUG) as result:
+    with _build_apprise(url).notify(
+        body, title, body_format="text", log_level=logging.DEBUG
+    ) as result:
         if not result:
-            raise DeliveryError(_reason("\n".join(entry.message for entry in result.logs())))
+            raise DeliveryError(
+                _describe_apprise_failure("\n".join(entry.message for entry in result.logs()))
+            )
 
 
-def _reason(log: str) -> str:
+def _describe_apprise_failure(log: str) -> str:
     """Describe a failure, which Apprise explains only in its log."""
-    status = re.search(r"error=(\d{3})\b", log)
-    if status:
-        return f"the service answered with status {status[1]}"
-    code = re.search(r"\(([45]\d\d), b['\"]", log)
-    if code:
+    http_status = re.search(r"error=(\d{3})\b", log)
+    if http_status:
+        return f"the service answered with status {http_status[1]}"
+    smtp_code = re.search(r"\(([45]\d\d), b['\"]", log)
+    if smtp_code:
         return (
-            f"the mail server answered with code {code[1]}; "
+            f"the mail server answered with code {smtp_code[1]}; "
             "check the login, the sender and the recipients"
         )
     if re.search("SSL|STARTTLS", log):

@@ -29,17 +29,21 @@ class FernetVault:
 
     def seal(self, values: Mapping[str, str]) -> str:
         """Encrypt ``values``. Raises Locked if the key cannot be read or created."""
-        return self._cipher(make=True).encrypt(json.dumps(dict(values)).encode()).decode()
+        return self._load_cipher(make=True).encrypt(json.dumps(dict(values)).encode()).decode()
 
     def open(self, sealed: str) -> dict[str, str]:
         """Decrypt what ``seal`` returned. Raises Locked if no key fits."""
         try:
-            values: dict[str, str] = json.loads(self._cipher(make=False).decrypt(sealed))
+            values: dict[str, str] = json.loads(self._load_cipher(make=False).decrypt(sealed))
         except InvalidToken:
             raise Locked("this server does not have the key that encrypted them") from None
         return values
 
-    def _cipher(self, make: bool) -> MultiFernet:
+    def _load_cipher(self, make: bool) -> MultiFernet:
+        """Return the cipher, and read the keys at the first call. Raises Locked.
+
+        ``make``: create a key if there is none.
+        """
         with self._lock:
             if self._fernet is None:
                 try:

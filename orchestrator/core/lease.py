@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-BEAT_S = 0.5  # between two renewals, and between two looks of one that waits
+BEAT_S = 0.5  # how often the leader renews the lease, and a waiting server reads it
 HOLD_S = 2.0  # a leader that could not renew its lease for this long stops acting until it can
 LEASE_S = 3.0  # without a heartbeat for this long, the leader is considered gone
 
@@ -44,12 +44,16 @@ class LeaseObservation:
 
 
 def observe_lease(
-    before: LeaseObservation | None, lease: LeaderLease, now: float
+    previous: LeaseObservation | None, lease: LeaderLease, now: float
 ) -> LeaseObservation:
-    """Update the watch with a ``lease`` that was read at ``now``."""
-    if before is None or before.lease.fence != lease.fence or before.lease.beats != lease.beats:
+    """Record a ``lease`` that was read at ``now``. A new leader or heartbeat restarts the clock."""
+    if (
+        previous is None
+        or previous.lease.fence != lease.fence
+        or previous.lease.beats != lease.beats
+    ):
         return LeaseObservation(lease, since=now)
-    return LeaseObservation(lease, since=before.since)
+    return LeaseObservation(lease, since=previous.since)
 
 
 def can_take_lease(watched: LeaseObservation, cluster: str, now: float) -> bool:

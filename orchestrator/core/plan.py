@@ -1,6 +1,7 @@
 """Makes one plan for all jobs: decides about each job, then shares out the nodes. PURE.
 
-Invariants: each job gets at most one step; an error in one job does not affect the others.
+A step is the ``JobUpdate`` of one job. Invariants: each job gets at most one step; an error in one
+job does not affect the others.
 """
 
 from __future__ import annotations
@@ -43,6 +44,7 @@ def plan_jobs(
     the scheduler has news for them.
     """
     resting = resting or RestingJobs()
+    # Decide about each job by itself, then schedule the queue.
     awake = resting.wake(world, now)
     orphaned = {job_id for job_id, _ in world.orphaned_groups}
     steps, broken = _decide_each(awake, world, orphaned, resting, now, roots)
@@ -50,27 +52,30 @@ def plan_jobs(
         step.job for step in steps.values() if not step.changed and is_waiting_for_nodes(step.job)
     ]
     decided = decide_queue(_apply_updates(world, awake, steps, broken), waiting, now, resting)
+    # A resting job needs a step after all if the scheduler has news for it.
     woken = [resting.jobs[job_id] for job_id in decided.answers if job_id in resting.jobs]
     if woken:
         awake = tuple(sorted((*awake, *woken), key=attrgetter("created_at", "id")))
         steps |= {
             job.id: JobUpdate(job, world.attempts.get(job.id), changed=False) for job in woken
         }
-    broken |= _add_copies(steps, world, decided, now)
+    # Add the scheduler's results, the ledger's bookings and long pauses to the steps.
+    broken |= _add_copy_holders(steps, world, decided, now)
     steps |= _share_nodes(steps, world, decided, now, roots)
-    stepped = [job for job in awake if job.id in steps]
-    broken |= _add_bookings(stepped, steps, world, now, book_all)
-    steps = {job.id: watch_pause(steps[job.id], now) for job in stepped}
-    for job in stepped:
+    decided_jobs = [job for job in awake if job.id in steps]
+    broken |= _add_bookings(decided_jobs, steps, world, now, book_all)
+    steps = {job.id: watch_pause(steps[job.id], now) for job in decided_jobs}
+    # Let the next plan skip the jobs that this one has left unchanged.
+    for job in decided_jobs:
         if job.id not in resting.steady and job.id not in orphaned and job.id not in broken:
             resting.add(job, steps[job.id], world, now)
-    owners = {job.id: job for job in awake if job.id in orphaned}
+    orphan_owners = {job.id: job for job in awake if job.id in orphaned}
     deadlines = (step.job.look_again_at for step in steps.values())
     return ReconcilePlan(
         steps=tuple(steps.values()),
         look_again_at=min((at for at in deadlines if at is not None), default=None),
         sweep=tuple(
-            spare_snapshots(RemoveGroup(job_id, number), owners.get(job_id))
+            spare_snapshots(RemoveGroup(job_id, number), orphan_owners.get(job_id))
             for job_id, number in sorted(world.orphaned_groups)
         ),
         broken=broken,
@@ -86,7 +91,10 @@ def _decide_each(
     now: float,
     roots: StorageLayout,
 ) -> tuple[dict[str, JobUpdate], dict[str, str]]:
-    """Return the steps before scheduling, and the errors, by job id."""
+    """Apply the lifecycle rules to each job. Return the steps and the error messages, by job id.
+
+    ``orphaned``: the ids of the jobs that have a stray group.
+    """
     steps: dict[str, JobUpdate] = {}
     broken: dict[str, str] = {}
     victims = _find_victims(jobs, now)
@@ -98,12 +106,12 @@ def _decide_each(
                 steps[job.id] = inactive_jobs.wait_for_stray_group(
                     job, world.attempts.get(job.id), problem, now
                 )
-        elif job.id in resting.steady:
+        elif job.id in resting.steady:  # it trains without news, so its last step still holds
             steps[job.id] = resting.steady[job.id].step
         else:
             try:
                 must_leave = key in victims and has_overstayed(job, now)
-                step = _decide(job, world, now, roots, must_leave)
+                step = _decide_one_job(job, world, now, roots, must_leave)
                 steps[job.id] = update_snapshot_site(step, world.nodes, now)
             except Exception as error:
                 broken[job.id] = (
@@ -114,13 +122,14 @@ def _decide_each(
 
 
 def _find_removal_problem(job: Job, world: ClusterView) -> str | None:
+    """Return why a group of this job could not be removed, or None if no removal has failed."""
     for (job_id, _), problem in world.removal_problems.items():
         if job_id == job.id:
             return problem
     return None
 
 
-def _add_copies(
+def _add_copy_holders(
     steps: dict[str, JobUpdate], world: ClusterView, decided: QueueDecision, now: float
 ) -> dict[str, str]:
     """Add the changes of copy holders to ``steps``.
@@ -143,9 +152,9 @@ def _add_copies(
 def _add_bookings(
     jobs: Iterable[Job], steps: dict[str, JobUpdate], world: ClusterView, now: float, at_once: bool
 ) -> dict[str, str]:
-    """Add the bookings to ``steps``, and return errors by job id.
+    """Add each job's new ledger time to its step in ``steps``, and return errors by job id.
 
-    A step whose booking fails stays valid.
+    ``at_once``: also book the time of jobs without news. A step whose booking fails stays valid.
     """
     nodes = {node.id: node for node in world.nodes or ()}
     errors = {}
@@ -170,40 +179,45 @@ def _add_bookings(
     return errors
 
 
-def _decide(
+def _decide_one_job(
     job: Job, world: ClusterView, now: float, roots: StorageLayout, must_leave: bool
 ) -> JobUpdate:
-    key = (job.id, job.attempt)
+    """Apply the lifecycle rules to one job.
+
+    ``must_leave``: another job gets its nodes, even if it cannot save.
+    """
+    group_key = (job.id, job.attempt)
     attempt = world.attempts.get(job.id)
     if job.chain.awaits and job.state is JobState.PENDING and job.desired is DesiredJobState.RUN:
         return chains.decide_chained_job(job, world.parents, now)
-    held = find_hold(job, world.sets, world.rules.projects, now)
+    hold = find_hold(job, world.sets, world.rules.projects, now)
     if (
         is_waiting_for_nodes(job)
-        and not held
+        and not hold
         and (attempt is None or attempt.state is AttemptState.ENDED)
         and inactive_jobs.run_deadline(job) is None
     ):
         # The rules would change nothing, and a queue may be long.
         return JobUpdate(job, attempt, changed=False)
-    view = world.groups.get(key)
-    problem = world.removal_problems.get(key)
+    view = world.groups.get(group_key)
+    is_removed = group_key in world.removed
+    removal_problem = world.removal_problems.get(group_key)
     return transitions.decide_job(
         job,
         attempt,
         view,
-        key in world.removed,
+        is_removed,
         now,
         roots,
-        problem,
-        held,
+        removal_problem,
+        hold,
         must_leave,
         world.without_storage,
     )
 
 
 def _find_victims(jobs: Iterable[Job], now: float) -> set[tuple[str, int]]:
-    """Return the attempts that saved claims want to end by now."""
+    """Return (job id, attempt number) of the attempts that saved claims want to end by now."""
     victims: set[tuple[str, int]] = set()
     for job in jobs:
         claim = job.turn.claim
@@ -220,23 +234,27 @@ def _apply_updates(
     steps: Mapping[str, JobUpdate],
     broken: Collection[str],
 ) -> ClusterView:
-    """Return the world of the ``awake`` jobs after these steps.
+    """Return the world as the scheduler must see it: the ``awake`` jobs, after these steps.
 
-    An attempt that has just ended keeps its capacity until the next pass.
+    Only steps that leave a live attempt are applied, so an attempt that has just ended keeps its
+    capacity until the next pass. The ``broken`` jobs are left out.
     """
     changed = ((step.job, step.attempt) for step in steps.values() if step.changed)
-    live = {
+    with_live_attempt = {
         job.id: (job, attempt)
         for job, attempt in changed
         if attempt and attempt.state is not AttemptState.ENDED
     }
     jobs = tuple(
-        live[job.id][0] if job.id in live else job for job in awake if job.id not in broken
+        with_live_attempt[job.id][0] if job.id in with_live_attempt else job
+        for job in awake
+        if job.id not in broken
     )
     return replace(
         world,
         jobs=jobs,
-        attempts=world.attempts | {job_id: attempt for job_id, (_, attempt) in live.items()},
+        attempts=world.attempts
+        | {job_id: attempt for job_id, (_, attempt) in with_live_attempt.items()},
     )
 
 

@@ -32,10 +32,11 @@ POLL_INTERVAL_S = 0.25
 def list_live_jobs(store: JobStore) -> tuple[tuple[Job, ...], dict[str, Attempt]]:
     """Return jobs with running groups, and all newest attempts by job id. Raises Unavailable."""
     jobs, attempts = store.open_jobs()
-    over = (AttemptState.REMOVING, AttemptState.ENDED)
-    return tuple(
-        job for job in jobs if job.id in attempts and attempts[job.id].state not in over
-    ), attempts
+    ended_states = (AttemptState.REMOVING, AttemptState.ENDED)
+    live_jobs = tuple(
+        job for job in jobs if job.id in attempts and attempts[job.id].state not in ended_states
+    )
+    return live_jobs, attempts
 
 
 def stop_jobs(
@@ -47,23 +48,26 @@ def stop_jobs(
     save: bool,
     sleep: Callable[[float], None],
 ) -> bool:
-    """Store the groups' last reports.
+    """Poll the running groups before the cluster ends, and store their last reports.
 
     ``save``: first let them write their newest state to storage and end. Return False if some
     groups did not respond or end in time. Raises Unavailable if the database does not respond.
     """
     jobs, attempts = list_live_jobs(store)
     if save:
-        _record(store, fence, [begin_takedown(job, attempts[job.id], clock.now()) for job in jobs])
+        _save_updates(
+            store, fence, [begin_takedown(job, attempts[job.id], clock.now()) for job in jobs]
+        )
     grace_s = max((job_grace_s(job, attempts[job.id]) for job in jobs), default=0.0)
-    heard_at = clock.now()
-    deadline = heard_at + (grace_s + FINAL_SAVE_S + END_MARGIN_S if save else RESPONSE_S)
-    while clock.now() < min(deadline, heard_at + RESPONSE_S):
-        awaited = _decide_once(store, groups, fence, clock.now(), roots, save)
-        if not awaited:
+    last_response_at = clock.now()
+    deadline = last_response_at + (grace_s + FINAL_SAVE_S + END_MARGIN_S if save else RESPONSE_S)
+    # Give up at the deadline, or once no group has responded for RESPONSE_S.
+    while clock.now() < min(deadline, last_response_at + RESPONSE_S):
+        awaited_presences = _decide_once(store, groups, fence, clock.now(), roots, save)
+        if not awaited_presences:
             return True
-        if GroupPresence.PRESENT in awaited:
-            heard_at = clock.now()
+        if GroupPresence.PRESENT in awaited_presences:
+            last_response_at = clock.now()
         sleep(POLL_INTERVAL_S)
     return False
 
@@ -81,27 +85,30 @@ def _decide_once(
     except Unavailable:
         return {GroupPresence.UNKNOWN}
     views = validate_views(views, jobs, attempts, roots.folder_of, now)
-    steps = plan_jobs(
-        ClusterView(jobs, attempts, views, nodes=None), now, roots, book_all=True
-    ).steps
+    world = ClusterView(jobs, attempts, views, nodes=None)  # without nodes, no job is placed
+    steps = plan_jobs(world, now, roots, book_all=True).steps
     try:
         for step in steps:
             store.save_step(step, fence)
     except VersionConflictError:  # a user has just changed the job
         return {GroupPresence.UNKNOWN}
-    for end in (
-        action for step in steps for action in step.actions if save and isinstance(action, EndGroup)
-    ):
-        with suppress(Unavailable):  # the next pass asks again
-            groups.end(end.job_id, end.attempt, end.grace_s, end.save, fence)
-    seen = ((step, views[step.job.id, step.job.attempt]) for step in steps)
-    return {view.presence for step, view in seen if _is_awaited(step, view, save)}
+    awaited_presences = set()
+    for step in steps:
+        for action in step.actions:
+            if save and isinstance(action, EndGroup):
+                with suppress(Unavailable):  # the next pass asks again
+                    groups.end(action.job_id, action.attempt, action.grace_s, action.save, fence)
+        view = views[step.job.id, step.job.attempt]
+        if _is_awaited(step, view, save):
+            awaited_presences.add(view.presence)
+    return awaited_presences
 
 
 def _is_awaited(step: JobUpdate, view: GroupView, save: bool) -> bool:
-    """Return whether the group still has something to report.
+    """Return whether the shutdown should wait for another report of this group.
 
-    If all ranks have exited with 0, its result is about to come.
+    ``save``: all groups were told to save their state and end. Otherwise we wait only for a group
+    that has not responded, or whose ranks have all exited with 0, so that its result is near.
     """
     if (
         view.presence is GroupPresence.ABSENT
@@ -116,10 +123,11 @@ def mark_taken_down(store: JobStore, fence: int, clock: WallClock) -> list[Job]:
     """Mark all jobs that have not finished as taken down, and return them. Raises Unavailable."""
     jobs, attempts = store.open_jobs()
     steps = [record_takedown(job, attempts.get(job.id), clock.now()) for job in jobs]
-    return _record(store, fence, steps)
+    return _save_updates(store, fence, steps)
 
 
-def _record(store: JobStore, fence: int, steps: list[JobUpdate | None]) -> list[Job]:
+def _save_updates(store: JobStore, fence: int, steps: list[JobUpdate | None]) -> list[Job]:
+    """Save the updates that are not None, and return the jobs that were saved."""
     saved = []
     for step in filter(None, steps):
         with suppress(VersionConflictError):  # a user has just cancelled it

@@ -25,21 +25,23 @@ from orchestrator.core.notifications.messages import NoticeEvent, Notification
 from orchestrator.services.event_log import log_events
 from orchestrator.services.jobs.results.costs import CostService, select_limited
 
-PAUSE_S = 2.0  # besides one step, from the pass before the limit until the ranks have paused
-# A slower sum is carried forward for this many times its duration.
-FAST_S = 0.005
-REUSE = 50
+PAUSE_DELAY_S = 2.0  # besides one step, from the pass before the limit until the ranks have paused
+# Near the limit, a sum that took longer than FAST_SUM_S is reused for REUSE_FACTOR times that long.
+FAST_SUM_S = 0.005
+REUSE_FACTOR = 50
 # How long a sum is reused at most while the limit is far away, and while nothing runs.
-RUNNING_S = 30.0
-IDLE_S = 600.0
-_EVENTS: dict[str, str] = {EventReason.COST_UNKNOWN: NoticeEvent.COST_WARNING}
+FAR_REUSE_S = 30.0
+IDLE_REUSE_S = 600.0
+_NOTICE_BY_REASON: dict[str, str] = {EventReason.COST_UNKNOWN: NoticeEvent.COST_WARNING}
 
 
 class _CachedSpending(NamedTuple):
+    """A sum from the ledger, which later passes extrapolate instead of querying it again."""
+
     spent: float
     at: float
     valid_until: float
-    attempts: frozenset[tuple[str, int]]
+    attempts: frozenset[tuple[str, int]]  # job id and number of each attempt that held nodes
 
 
 class CostPass:
@@ -48,118 +50,150 @@ class CostPass:
     def __init__(self, store: SqlCostLimits, costs: CostService) -> None:
         self._store = store
         self._costs = costs
-        self._sums: dict[tuple[str, CostLimit], _CachedSpending] = {}
+        self._cached_spending: dict[tuple[str, CostLimit], _CachedSpending] = {}
 
     def run(self, world: ClusterView, fence: int, now: float) -> ClusterView:
         """Return the world with the limits as they stand now. Raises Unavailable, LeaseLost."""
         projects = world.rules.projects
-        known = self._sums
-        self._sums = {}
+        previous_spending = self._cached_spending
+        self._cached_spending = {}  # keeps only the entries that this pass uses
         if not any(
             owner.cost_limit
             for owners in (world.jobs, world.sets.values(), projects.values())
             for owner in owners
         ):
             return world
-        live: defaultdict[str, list[Attempt]] = defaultdict(list)  # by job, set and project
+        # The attempts that hold nodes, by job, set and project.
+        running_attempts: defaultdict[str, list[Attempt]] = defaultdict(list)
         for job in world.jobs:
             attempt = world.attempts.get(job.id)
             if attempt is not None and attempt.state in HOLDING:
                 for key in (job.id, job.member_of, f"project {job.project}"):
-                    live[key].append(attempt)
+                    running_attempts[key].append(attempt)
 
-        def checked(key: str, owner: OwnerT) -> OwnerT:
+        def check_limit(key: str, owner: OwnerT) -> OwnerT:
             limit = owner.cost_limit
-            if limit is None or (
-                isinstance(owner, Job) and owner.started_at is None and not live[key]
-            ):
+            if limit is None:
                 return owner
-            limit = limit.in_month(now) if isinstance(owner, Project) else limit
+            if isinstance(owner, Job) and owner.started_at is None and not running_attempts[key]:
+                return owner  # it has not run yet
+            if isinstance(owner, Project):
+                limit = limit.in_month(now)
             if limit.reached:
                 return owner
-            spending = self._spending(
-                key, select_limited(owner, limit), limit, live[key], known.get((key, limit)), now
+            spending = self._measure_spending(
+                key,
+                select_limited(owner, limit),
+                limit,
+                running_attempts[key],
+                previous_spending.get((key, limit)),
+                now,
             )
-            return self._saved(owner, limit, spending, fence, now)
+            return self._update_limit(owner, limit, spending, fence, now)
 
         return replace(
             world,
-            jobs=tuple(checked(job.id, job) if job.cost_limit else job for job in world.jobs),
-            sets={key: checked(key, one) for key, one in world.sets.items()},
+            jobs=tuple(check_limit(job.id, job) if job.cost_limit else job for job in world.jobs),
+            sets={key: check_limit(key, one) for key, one in world.sets.items()},
             rules=replace(
                 world.rules,
-                projects={name: checked(f"project {name}", one) for name, one in projects.items()},
+                projects={
+                    name: check_limit(f"project {name}", one) for name, one in projects.items()
+                },
             ),
         )
 
-    def _spending(
+    def _measure_spending(
         self,
-        key: str,
+        owner_key: str,
         selection: LedgerQuery,
         limit: CostLimit,
-        live: Sequence[Attempt],
-        old: _CachedSpending | None,
+        running: Sequence[Attempt],
+        cached: _CachedSpending | None,
         now: float,
     ) -> CurrentSpending:
+        """Return what the owner of a limit has spent, and how fast it is spending.
+
+        While the same attempts run, extrapolate the ``cached`` sum instead of querying the ledger.
+        """
         rates = [
             (attempt, self._costs.rate(attempt.meter.open[-1].shares, now))
-            for attempt in live
+            for attempt in running
             if attempt.meter
         ]
         hourly = sum(rate.hourly or 0.0 for _, rate in rates)
-        attempts = frozenset((one.job_id, one.number) for one in live)
-        if old is not None and old.at <= now < old.valid_until and old.attempts == attempts:
-            found = old._replace(spent=old.spent + hourly * (now - old.at) / HOUR, at=now)
+        attempts = frozenset((attempt.job_id, attempt.number) for attempt in running)
+        if cached and cached.at <= now < cached.valid_until and cached.attempts == attempts:
+            spent = cached.spent + hourly * (now - cached.at) / HOUR
+            valid_until = cached.valid_until
         else:
             began = time.perf_counter()
-            spent = (self._costs.sum(selection).cost() or 0.0) + sum(
-                (r.hourly or 0.0) * unposted_s(a, now) / HOUR for a, r in rates
+            booked = self._costs.sum(selection).cost() or 0.0
+            spent = booked + sum(
+                (rate.hourly or 0.0) * unposted_s(attempt, now) / HOUR for attempt, rate in rates
             )
             took_s = time.perf_counter() - began
-            is_far = spent + hourly * 2 * RUNNING_S / HOUR < limit.amount
-            reuse_s = (
-                IDLE_S if not live else RUNNING_S if is_far else REUSE * took_s * (took_s > FAST_S)
-            )
-            found = _CachedSpending(spent, now, now + reuse_s, attempts)
-        self._sums[key, limit] = found
-        stopping = sum((rate.hourly or 0.0) * _pause_s(attempt) / HOUR for attempt, rate in rates)
-        return CurrentSpending(
-            found.spent, hourly, stopping, frozenset().union(*(rate.missing for _, rate in rates))
+            is_limit_far = spent + hourly * 2 * FAR_REUSE_S / HOUR < limit.amount
+            valid_until = now + _choose_reuse_s(bool(running), is_limit_far, took_s)
+        self._cached_spending[owner_key, limit] = _CachedSpending(spent, now, valid_until, attempts)
+        cost_until_paused = sum(
+            (rate.hourly or 0.0) * _estimate_pause_s(attempt) / HOUR for attempt, rate in rates
         )
+        missing_prices = frozenset[str]().union(*(rate.missing for _, rate in rates))
+        return CurrentSpending(spent, hourly, stopping=cost_until_paused, missing=missing_prices)
 
-    def _saved(
+    def _update_limit(
         self, owner: OwnerT, limit: CostLimit, spending: CurrentSpending, fence: int, now: float
     ) -> OwnerT:
-        new = evaluate_limit(limit, spending)
-        if new == limit:
+        """Save the flags that ``spending`` raises on a limit, such as "reached", with their alerts.
+
+        Return the owner as it is stored afterward.
+        """
+        new_limit = evaluate_limit(limit, spending)
+        if new_limit == limit:
             return owner
-        said = [
+        alerts = [
             (str(reason), text)
-            for reason, text in list_cost_alerts(owner, limit, new, spending, self._costs.currency)
+            for reason, text in list_cost_alerts(
+                owner, limit, new_limit, spending, self._costs.currency
+            )
         ]
-        job_id, project = (
-            (owner.id, owner.project) if isinstance(owner, Job) else (None, owner.name)
-        )
+        job_id = owner.id if isinstance(owner, Job) else None
+        project = owner.project if isinstance(owner, Job) else owner.name
+        # A reached limit needs no event here, because the job's state will say so.
         events = [
             JobEvent(job_id, now, reason, text)
-            for reason, text in said
+            for reason, text in alerts
             if job_id and reason != Reason.COST_LIMIT_REACHED
-        ]  # its state will say so
+        ]
         notifications = [
             Notification(
-                now, _EVENTS.get(reason, reason), f"{text}.", job_id=job_id, project=project
+                now,
+                _NOTICE_BY_REASON.get(reason, reason),
+                f"{text}.",
+                job_id=job_id,
+                project=project,
             )
-            for reason, text in said
+            for reason, text in alerts
         ]
-        saved = self._store.save(owner, new, events, notifications, fence)
+        saved = self._store.save(owner, new_limit, events, notifications, fence)
         if saved is None:
             return owner  # someone has just changed the limit
         log_events(*events)
         return saved
 
 
-def _pause_s(attempt: Attempt) -> float:
-    """A rank can claim any step time, and must not use up the limit of its project with that."""
-    return PAUSE_S + min(
-        PAUSE_WITHIN_S, max((rank.step_seconds or 0.0 for rank in attempt.ranks), default=0.0)
-    )
+def _choose_reuse_s(is_running: bool, is_limit_far: bool, sum_took_s: float) -> float:
+    """Return for how long later passes may extrapolate a sum from the ledger."""
+    if not is_running:
+        return IDLE_REUSE_S
+    if is_limit_far:
+        return FAR_REUSE_S
+    return REUSE_FACTOR * sum_took_s if sum_took_s > FAST_SUM_S else 0.0
+
+
+def _estimate_pause_s(attempt: Attempt) -> float:
+    """Return how long an attempt keeps running after KeepStep decides to suspend it."""
+    slowest_step_s = max((rank.step_seconds or 0.0 for rank in attempt.ranks), default=0.0)
+    # A rank can claim any step time, and must not use up the limit of its project with that.
+    return PAUSE_DELAY_S + min(PAUSE_WITHIN_S, slowest_step_s)

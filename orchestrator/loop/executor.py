@@ -52,11 +52,11 @@ class ActionExecutor:
         with_user: UserAssigner,
     ) -> None:
         self._groups = groups
-        self._require = require
+        self._require_fence = require
         self._submit = submit
         self._wake = wake
         self._secrets = secrets
-        self._settle = settle
+        self._settle_job = settle
         self._with_user = with_user
         self._running: dict[AttemptKey, tuple[ReconcilerAction, Future[bool]]] = {}
         self.errors = 0
@@ -64,12 +64,12 @@ class ActionExecutor:
     def start(self, actions: Iterable[ReconcilerAction]) -> None:
         """Start the actions, except for groups that still have a running one."""
         for action in actions:
-            key = _key(action)
+            key = _get_attempt_key(action)
             if key not in self._running:
-                future = self._submit(partial(self._do, action))
+                future = self._submit(partial(self._execute, action))
                 self._running[key] = (action, future)
                 if isinstance(action, RemoveGroup):
-                    future.add_done_callback(self._removed)
+                    future.add_done_callback(self._wake_if_removed)
 
     def collect(self) -> tuple[frozenset[AttemptKey], dict[AttemptKey, str]]:
         """Return the groups removed since the last call, and why other removals failed."""
@@ -79,38 +79,44 @@ class ActionExecutor:
             if not future.done():
                 continue
             del self._running[key]
-            problem = self._problem(action, future)
-            if isinstance(action, RemoveGroup) and problem is not None:
-                problems[key] = problem
-            elif isinstance(action, RemoveGroup):
+            problem = self._explain_failure(action, future)
+            if not isinstance(action, RemoveGroup):
+                continue
+            if problem is None:
                 removed.add(key)
+            else:
+                problems[key] = problem
         return frozenset(removed), problems
 
-    def _problem(self, action: ReconcilerAction, future: Future[bool]) -> str | None:
-        """Return why the action must be repeated, in one line; None: it succeeded."""
+    def _explain_failure(self, action: ReconcilerAction, future: Future[bool]) -> str | None:
+        """Return in one line why a finished action must be repeated, or None if it succeeded.
+
+        Log the error, if it raised one.
+        """
         error = future.exception()
         if error is None:
             return None if future.result() else "Ray still lists its actors or its placement group"
-        name = type(action).__name__
-        job_id, attempt = _key(action)
-        about = {"job": job_id, "attempt": attempt}
+        action_name = type(action).__name__
+        job_id, attempt = _get_attempt_key(action)
+        log_fields = {"job": job_id, "attempt": attempt}
         if isinstance(error, Unavailable | LeaseLost | Locked):
-            _log.warning("%s: %s; KeepStep tries again", name, error, extra=about)
+            _log.warning("%s: %s; KeepStep tries again", action_name, error, extra=log_fields)
             return str(error)
         self.errors += 1
-        _log.error("%s failed; KeepStep tries again", name, exc_info=error, extra=about)
+        _log.error("%s failed; KeepStep tries again", action_name, exc_info=error, extra=log_fields)
         return f"{type(error).__name__}: {error}".splitlines()[0]
 
-    def _do(self, action: ReconcilerAction) -> bool:
+    def _execute(self, action: ReconcilerAction) -> bool:
         """Carry out an action. Return False if it is not complete."""
-        fence = self._require()  # the lease may have ended while the action waited for a thread
+        # The lease may have ended while the action waited for a thread.
+        fence = self._require_fence()
         match action:
-            case CreateGroup(spec, names):
+            case CreateGroup(spec, secret_names):
                 self._groups.create(
-                    self._with_user(spec), self._secrets.of(spec.job_id, names), fence
+                    self._with_user(spec), self._secrets.of(spec.job_id, secret_names), fence
                 )
-            case ReviseGroup(spec, names):
-                self._groups.revise(spec, self._secrets.of(spec.job_id, names), fence)
+            case ReviseGroup(spec, secret_names):
+                self._groups.revise(spec, self._secrets.of(spec.job_id, secret_names), fence)
             case GrantNodes(spec, grant):
                 self._groups.grant(spec, grant, fence)
             case EndGroup(job_id, attempt, grace_s, save, will_resume):
@@ -118,14 +124,14 @@ class ActionExecutor:
             case RemoveGroup(job_id, attempt, keep_snapshots):
                 if not self._groups.remove(job_id, attempt, fence, keep_snapshots):
                     return False
-                self._settle(job_id)
+                self._settle_job(job_id)
         return True
 
-    def _removed(self, future: Future[bool]) -> None:
+    def _wake_if_removed(self, future: Future[bool]) -> None:
         if not future.cancelled() and future.exception() is None and future.result():
             self._wake.set()
 
 
-def _key(action: ReconcilerAction) -> AttemptKey:
-    named = action.spec if isinstance(action, CreateGroup | ReviseGroup | GrantNodes) else action
-    return named.job_id, named.attempt
+def _get_attempt_key(action: ReconcilerAction) -> AttemptKey:
+    target = action.spec if isinstance(action, CreateGroup | ReviseGroup | GrantNodes) else action
+    return target.job_id, target.attempt

@@ -58,58 +58,79 @@ from workers.system.background import BoundedExecutor, background_loop, start_th
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
-# Between passes.
+# Pauses between passes, with and without an active set.
 BUSY_S = 0.5
 IDLE_S = 1.0
 # How long a pass waits for a new read, and when the set says that it waits for storage.
-READ_S = 0.05
-SLOW_S = 30.0
-READERS = 8  # per set
+RESULT_WAIT_S = 0.05
+SLOW_READ_S = 30.0
+MAX_READERS = 8  # per set
+REST_FACTOR = 4  # after a pass, the loop rests for this many times the CPU time that it used
+CHECKPOINTS_SEARCHED = 200  # the newest ones of a retried member
 ReadKey = tuple[str, str]  # the job's id, and what is read
 ExperimentUpdate = tuple[Job, ExperimentDecision]
 
 
 class _BackgroundReads:
-    """The reads of one set.
+    """Reads the results of one set's members from storage, without blocking the loop.
 
-    A result stays as long as each pass asks for it. ``problem``: why one is missing.
+    A result stays cached as long as each pass asks for it. ``problem`` says why one is missing.
     """
 
     def __init__(self) -> None:
-        self._calls = BoundedExecutor(READERS)
+        self._calls = BoundedExecutor(MAX_READERS)
         self._reads = dict[ReadKey, tuple[float, futures.Future[Any]]]()
-        self._asked = set[ReadKey]()
+        self._requested_in_pass = set[ReadKey]()
         self.problem = ""
 
     def begin_pass(self) -> None:
-        self._reads = {key: self._reads[key] for key in self._asked & self._reads.keys()}
-        self._asked = set()
+        """Forget the reads that the previous pass did not ask for."""
+        self._reads = {
+            key: self._reads[key] for key in self._requested_in_pass & self._reads.keys()
+        }
+        self._requested_in_pass = set()
         self.problem = ""
 
     def get(self, key: ReadKey, read: Callable[[], T], *, once: bool = False) -> T | None:
-        """Return the result, or None until it is there. ``once``: read again next time."""
-        self._asked.add(key)
+        """Return the result of ``read``, or None while it runs or after it has failed.
+
+        The first call for a ``key`` starts the read. ``once``: do not cache the result.
+        """
+        self._requested_in_pass.add(key)
         if key not in self._reads:
             try:
                 self._reads[key] = time.monotonic(), self._calls.begin(read)
-            except TimeoutError:
+            except TimeoutError:  # all readers are busy
                 return None
-            futures.wait([self._reads[key][1]], READ_S)
+            _, call = self._reads[key]
+            futures.wait([call], RESULT_WAIT_S)
         began, call = self._reads[key]
-        error = call.exception() if call.done() else None
-        if error is not None or (not call.done() and time.monotonic() - began > SLOW_S):
-            self.problem = (
-                f"it waits for storage, to read the results of {key[0]}: {error or 'no answer'}"
-            )
-        if call.done() and (time.monotonic() - began > IDLE_S if error else once):
+        job_id, _ = key
+        waiting_text = f"it waits for storage, to read the results of {job_id}"
+        if not call.done():
+            if time.monotonic() - began > SLOW_READ_S:
+                self.problem = f"{waiting_text}: no answer"
+            return None
+        error = call.exception()
+        if error is not None:
+            self.problem = f"{waiting_text}: {error}"
+            if time.monotonic() - began > IDLE_S:  # a failed read is repeated, but not at once
+                del self._reads[key]
+            return None
+        if once:
             del self._reads[key]
-        return call.result() if call.done() and error is None else None
+        result: T = call.result()
+        return result
 
 
 class _ConclusionRunner:
-    """The decisions about studies whose trials have ended. Those of one user run one at a time."""
+    """Concludes studies whose trials have ended, in background threads.
+
+    The studies of one user run one at a time.
+    """
 
     def __init__(self) -> None:
+        # By the study's id: the inputs of its latest call, and that call.
         self._calls: dict[str, tuple[object, futures.Future[ExperimentUpdate]]] = {}
         self._user_locks: dict[str, threading.Lock] = defaultdict(threading.Lock)
 
@@ -129,13 +150,13 @@ class _ConclusionRunner:
             with lock:
                 return conclude()
 
-        used, call = self._calls.get(job.id, (None, None))
-        if call is None or (call.done() and used != inputs):
-            used = inputs
+        used_inputs, call = self._calls.get(job.id, (None, None))
+        if call is None or (call.done() and used_inputs != inputs):
+            used_inputs = inputs
             call = start_thread(run)
-            self._calls[job.id] = used, call
-            futures.wait([call], READ_S)
-        if used != inputs or not call.done():
+            self._calls[job.id] = used_inputs, call
+            futures.wait([call], RESULT_WAIT_S)
+        if used_inputs != inputs or not call.done():
             return None
         error = call.exception()
         if error:
@@ -165,35 +186,36 @@ class ExperimentLoop:
     ) -> None:
         self._store = store
         self._service = service
-        self._measure = measurements
+        self._measurements = measurements
         self._costs = costs
         self._drills = drills
         self._clock = clock
-        self._fence = fence
+        self._get_fence = fence
         self._wake = wake
         self._reads: dict[str, _BackgroundReads] = {}
         self._conclusions = _ConclusionRunner()
         self._stopping = threading.Event()
-        self._due = threading.Event()
+        self._pass_due = threading.Event()
         self.errors = 0
 
     def running(self, wait_s: float) -> AbstractContextManager[None]:
+        """Run the loop in a thread until the context ends. Then wait up to ``wait_s`` for it."""
         return background_loop("sets", self._run, self._stop, wait_s)
 
     def hurry(self) -> None:
         """Start the next pass early, because a member has ended and the next one may start."""
-        self._due.set()
+        self._pass_due.set()
 
     def _stop(self) -> None:
         self._stopping.set()
-        self._due.set()
+        self._pass_due.set()
 
     def once(self) -> bool:
         """Run one pass if this server leads.
 
         Return whether any set is active. Raises Unavailable, LeaseLost.
         """
-        fence = self._fence()
+        fence = self._get_fence()
         sets = [] if fence is None else self._store.sets.open()
         self._reads = {job.id: self._reads.get(job.id) or _BackgroundReads() for job in sets}
         self._conclusions.keep_only({job.id for job in sets})
@@ -203,7 +225,7 @@ class ExperimentLoop:
             try:
                 self._advance(job, parents, projects, fence or 0)
             except VersionConflictError:
-                pass
+                pass  # the set has just changed, so the next pass decides again
             except (Unavailable, LeaseLost):
                 raise
             except Exception:
@@ -217,10 +239,10 @@ class ExperimentLoop:
 
     def _run(self) -> None:
         while not self._stopping.is_set():
-            began = time.thread_time()
-            busy = False
+            cpu_before_s = time.thread_time()
+            has_active_sets = False
             try:
-                busy = self.once()
+                has_active_sets = self.once()
             except (Unavailable, LeaseLost) as error:
                 _log.warning(
                     "a pass over the sweeps and studies failed; retrying in %g s: %s", IDLE_S, error
@@ -230,10 +252,10 @@ class ExperimentLoop:
                     "a pass over the sweeps and studies failed; retrying in %g s", IDLE_S
                 )
             # The reconciler and the API share the interpreter.
-            rest_s = 4 * (time.thread_time() - began)
+            rest_s = REST_FACTOR * (time.thread_time() - cpu_before_s)
             self._stopping.wait(rest_s)
-            self._due.wait(max(0.0, (BUSY_S if busy else IDLE_S) - rest_s))
-            self._due.clear()
+            self._pass_due.wait(max(0.0, (BUSY_S if has_active_sets else IDLE_S) - rest_s))
+            self._pass_due.clear()
 
     def _advance(
         self,
@@ -242,57 +264,60 @@ class ExperimentLoop:
         projects: Mapping[str, Project],
         fence: int,
     ) -> None:
+        """Observe one sweep or study, decide about it, save the decision, and act on it."""
         experiment = self._observe(job)
         now = self._clock.now()
-        held = find_hold(job, {}, projects, now)
-        decide_set = partial(decide_experiment, job, experiment, parents, held, now)
-        inputs = (job.version, held, experiment.counts, set(experiment.trials), experiment.problem)
-        concludes = experiment.trials and not experiment.active
-        decision = self._conclusions.get(job, inputs, decide_set) if concludes else decide_set()
-        if decision is None:
+        hold = find_hold(job, {}, projects, now)
+        decide = partial(decide_experiment, job, experiment, parents, hold, now)
+        inputs = (job.version, hold, experiment.counts, set(experiment.trials), experiment.problem)
+        is_study_concluding = experiment.trials and not experiment.active
+        update = self._conclusions.get(job, inputs, decide) if is_study_concluding else decide()
+        if update is None:  # the conclusion still runs in the background
             return
-        decided, moves = decision
-        # They are about the result that people will use.
-        if decided.state is JobState.SUCCEEDED and decided.results_id != job.id:
-            moves.events[:0] = [
-                _inherit_warning(job, event, now)
-                for event in self._store.warnings([decided.results_id])[decided.results_id]
-            ]
-        if (
-            decided != job
-            or moves.members
-            or moves.starts
-            or moves.promotions
-            or moves.cancels
-            or moves.events
-        ):
-            new = [self._member(decided, start, now) for start in moves.starts]
-            self._store.sets.save(decided, moves, new, fence)
-            log_events(*moves.events, *(event for _, event in new))
+        updated_job, decision = update
+        best_id = updated_job.results_id
+        if updated_job.state is JobState.SUCCEEDED and best_id != job.id:
+            # People will use the best member's result, so the set shows that member's warnings.
+            warnings = self._store.warnings([best_id])[best_id]
+            decision.events[:0] = [_inherit_warning(job, event, now) for event in warnings]
+        has_changes = (
+            updated_job != job
+            or decision.members
+            or decision.starts
+            or decision.promotions
+            or decision.cancels
+            or decision.events
+        )
+        if has_changes:
+            new_members = [self._build_member(updated_job, start, now) for start in decision.starts]
+            self._store.sets.save(updated_job, decision, new_members, fence)
+            log_events(*decision.events, *(event for _, event in new_members))
             self._wake.set()
-        self._act(moves)
+        self._act(decision)
 
     def _observe(self, job: Job) -> ExperimentView:
+        """Collect what the rules need to know about the members of a sweep or study."""
         sets = self._store.sets
         state = job.set_state
         reads = self._reads[job.id]
         assert state is not None
         reads.begin_pass()
-        # First, so that it never shows an end that the members do not.
+        # Read the counts before the members, so they never show an end that the members lack.
         experiment = ExperimentView(sets.counts(job.id))
         if state.ending is not None or job.desired is DesiredJobState.CANCEL or job.chain.awaits:
-            return experiment
+            return experiment  # it is ending or waits for other jobs, so the counts are enough
         experiment = replace(experiment, active=sets.members(job.id, MemberStatus.ACTIVE))
         experiment = (
-            self._of_sweep(job, experiment, reads)
+            self._observe_sweep(job, experiment, reads)
             if job.spec.sweep
-            else self._of_study(job, experiment, reads)
+            else self._observe_study(job, experiment, reads)
         )
         return replace(experiment, problem=reads.problem)
 
-    def _of_sweep(
+    def _observe_sweep(
         self, job: Job, experiment: ExperimentView, reads: _BackgroundReads
     ) -> ExperimentView:
+        """Add the members that are due to start, and the scores of those that have a result."""
         sweep = job.spec.sweep
         state = job.set_state
         sets = self._store.sets
@@ -300,63 +325,66 @@ class ExperimentLoop:
         assert state is not None
         due = sets.members(job.id, MemberStatus.DUE, sweep.max_parallel)
         scores = dict[int, MemberScore]()
-        for member, own in filter(has_result, experiment.active):
-            if sweep.metric and own is not None:
+        for member, member_job in filter(has_result, experiment.active):
+            if sweep.metric and member_job is not None:
                 score = reads.get(
-                    (own.id, str(own.stop_at)), partial(self._measure.score, own, sweep.metric.name)
+                    (member_job.id, str(member_job.stop_at)),
+                    partial(self._measurements.score, member_job, sweep.metric.name),
                 )
-                scores |= {} if score is None else {member.number: score}
+                if score is not None:
+                    scores[member.number] = score
         is_idle = not (experiment.active or due) and state.started == state.total
         return replace(
             experiment, due=due, scores=scores, everyone=sets.everyone(job.id) if is_idle else ()
         )
 
-    def _of_study(
+    def _observe_study(
         self, job: Job, experiment: ExperimentView, reads: _BackgroundReads
     ) -> ExperimentView:
+        """Add what the trials have measured and, once none is active, the cluster's failures."""
         study = job.spec.study
         trials = dict[str, TrialResult]()
         assert study is not None
-        for member, own in self._store.sets.members(job.id):
-            if own is not None and own.state.final:
-                found = reads.get((own.id, "all"), partial(self._measure.ended, own, study.metric))
-                trials |= {} if found is None else {member.name: found}
-            elif own is not None:
-                read = partial(self._measure.curve, own, study.metric)
-                curve = (
-                    reads.get((own.id, "curve"), read, once=True)
-                    if study.until is not None and own.step
-                    else None
-                )
-                trials[member.name] = replace(self._measure.running(own), curve=curve or ())
+        for member, trial_job in self._store.sets.members(job.id):
+            if trial_job is None:
+                continue
+            if trial_job.state.final:
+                read_result = partial(self._measurements.ended, trial_job, study.metric)
+                result = reads.get((trial_job.id, "all"), read_result)
+                if result is not None:
+                    trials[member.name] = result
+                continue
+            curve = None
+            if study.until is not None and trial_job.step:  # it may have reached the target
+                read_curve = partial(self._measurements.curve, trial_job, study.metric)
+                curve = reads.get((trial_job.id, "curve"), read_curve, once=True)
+            trials[member.name] = replace(self._measurements.running(trial_job), curve=curve or ())
         if experiment.active:
             return replace(experiment, trials=trials)
         now = self._clock.now()
-        return replace(
-            experiment,
-            trials=trials,
-            cluster=ClusterReliability(
-                *self._store.ledger.failures(now - 30 * DAY, now), self._costs.currency
-            ),
-        )
+        recent_failures = self._store.ledger.failures(now - 30 * DAY, now)
+        reliability = ClusterReliability(*recent_failures, self._costs.currency)
+        return replace(experiment, trials=trials, cluster=reliability)
 
-    def _member(self, job: Job, start: MemberStart, now: float) -> tuple[Job, JobEvent]:
-        old = start.follows
-        origin = job.origin if start.spec.start_from or job.spec.sweep else None
-        if old is not None:
-            origin = (
-                find_newest_valid(old, self._store.checkpoints(old.id, 200, None)[0]) or old.origin
-            )
+    def _build_member(self, job: Job, start: MemberStart, now: float) -> tuple[Job, JobEvent]:
+        """Return a new, unsaved job for a member of the set ``job``, and its first event."""
+        retried_job = start.follows
+        origin = None  # the checkpoint that the member starts from
+        if retried_job is not None:
+            checkpoints, _ = self._store.checkpoints(retried_job.id, CHECKPOINTS_SEARCHED, None)
+            origin = find_newest_valid(retried_job, checkpoints) or retried_job.origin
+        elif start.spec.start_from or job.spec.sweep:
+            origin = job.origin
         chosen = tuple(name for name in job.chosen if name != "name") if job.spec.sweep else ()
-        made = Job(
-            new_job_id(),
-            start.spec.name,
-            start.spec,
-            JobState.PENDING,
-            str(Reason.SUBMITTED),
-            "waiting for the scheduler",
-            now,
-            parent=old.id if old else None,
+        member_job = Job(
+            id=new_job_id(),
+            name=start.spec.name,
+            spec=start.spec,
+            state=JobState.PENDING,
+            reason=str(Reason.SUBMITTED),
+            message="waiting for the scheduler",
+            created_at=now,
+            parent=retried_job.id if retried_job else None,
             origin=origin,
             project=job.project,
             user=job.user,
@@ -365,30 +393,32 @@ class ExperimentLoop:
             stop_at=start.stop_at,
             chosen=chosen,
         )
-        where = (
-            ""
-            if origin is None
-            else f"; starts from the checkpoint of step {origin.step} of {origin.source}"
-        )
-        return made, JobEvent(
-            made.id, now, str(Reason.SUBMITTED), f"submitted by {job.kind} {job.id}{where}"
-        )
+        message = f"submitted by {job.kind} {job.id}"
+        if origin is not None:
+            message += f"; starts from the checkpoint of step {origin.step} of {origin.source}"
+        return member_job, JobEvent(member_job.id, now, str(Reason.SUBMITTED), message)
 
-    def _act(self, moves: ExperimentDecision) -> None:
-        """The next pass repeats what the job's state has overtaken."""
+    def _act(self, decision: ExperimentDecision) -> None:
+        """Cancel, resume or suspend members, and kill ranks, as a saved decision says.
+
+        A member whose state has changed meanwhile may refuse. The next pass then decides again.
+        """
         service = self._service
-        for job_id, desired in moves.requests.items():
+        for job_id, desired in decision.requests.items():
             with suppress(RefusedError, NotFoundError, ForbiddenError):
                 if desired is DesiredJobState.CANCEL:
                     service.cancel(job_id, force=True)
+                elif desired is DesiredJobState.RUN:
+                    service.resume(job_id)
                 else:
-                    (service.resume if desired is DesiredJobState.RUN else service.suspend)(job_id)
-        for job_id, rank in moves.kills.items():
+                    service.suspend(job_id)
+        for job_id, rank in decision.kills.items():
             with suppress(RefusedError, NotFoundError):
                 self._drills.drill(job_id, "kill", rank)
 
 
 def _inherit_warning(job: Job, warning: JobEvent, now: float) -> JobEvent:
+    """Return a warning of the best member as an event of its set, ``job``."""
     return JobEvent(
         job.id,
         now,

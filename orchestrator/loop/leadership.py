@@ -49,13 +49,13 @@ class LeaderElector:
         self._holder = holder
         self._cluster = cluster
         self._wake = wake
-        self._sole = sole
+        self._is_sole_server = sole
         self._monotonic = monotonic
-        self._mine: LeaderLease | None = None
+        self._held_lease: LeaderLease | None = None
         self._renewed_at = 0.0
-        self._watched: LeaseObservation | None = None
+        self._observation: LeaseObservation | None = None
         self._pass_began: float | None = None
-        self._passed_at: float | None = None
+        self._last_pass_at: float | None = None
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
         self.lost = 0  # how often another server took over
@@ -63,11 +63,11 @@ class LeaderElector:
     @property
     def fence(self) -> int | None:
         """This server's fencing token; None: it does not lead."""
-        mine = self._mine
-        if mine is None:
+        lease = self._held_lease
+        if lease is None:
             return None
-        is_valid = self._sole or self._monotonic() - self._renewed_at < HOLD_S
-        return mine.fence if is_valid else None
+        is_valid = self._is_sole_server or self._monotonic() - self._renewed_at < HOLD_S
+        return lease.fence if is_valid else None
 
     def require(self) -> int:
         """Return the fencing token. Raises LeaseLost if this server does not lead."""
@@ -85,48 +85,51 @@ class LeaderElector:
         ``at``: when the last complete pass ended (Unix seconds); None: there was none.
         """
         self._pass_began = None
-        self._passed_at = at
+        self._last_pass_at = at
 
     def drop(self, fence: int) -> None:
         """Stop leading, because a fence was refused: another server took over."""
-        mine = self._mine
-        if mine is not None and mine.fence == fence:
-            self._mine = None
-            self._watched = None
+        lease = self._held_lease
+        if lease is not None and lease.fence == fence:
+            self._held_lease = None
+            self._observation = None
             self.lost += 1
             _log.warning("another server took over, so lease %d of this server has ended", fence)
 
     def beat(self) -> None:
         """Renew the lease, or take it if it is free. Raises Unavailable."""
-        mine = self._mine
+        lease = self._held_lease
         began = self._monotonic()
-        if mine is None:
-            self._take(began)
-        elif not self._sole and not self._stuck(began):
-            renewed = self._leases.renew(mine, self._passed_at)
-            if renewed is None:
-                self.drop(mine.fence)
-            else:
-                held = self.fence is not None
-                self._mine = renewed
-                self._renewed_at = began
-                if not held:  # the database was unavailable
-                    self._wake.set()
-
-    def _take(self, now: float) -> None:
-        self._watched = observe_lease(self._watched, self._leases.lease(), now)
-        if not (self._sole or can_take_lease(self._watched, self._cluster, now)):
+        if lease is None:
+            self._take_if_free(began)
             return
-        taken = self._leases.take(self._watched.lease, self._holder, self._cluster)
+        # A sole server needs no renewal. A stuck one lets its lease expire for another server.
+        if self._is_sole_server or self._is_pass_stuck(began):
+            return
+        renewed = self._leases.renew(lease, self._last_pass_at)
+        if renewed is None:
+            self.drop(lease.fence)
+            return
+        had_expired = self.fence is None  # the database was unavailable
+        self._held_lease = renewed
+        self._renewed_at = began
+        if had_expired:
+            self._wake.set()
+
+    def _take_if_free(self, now: float) -> None:
+        self._observation = observe_lease(self._observation, self._leases.lease(), now)
+        if not (self._is_sole_server or can_take_lease(self._observation, self._cluster, now)):
+            return
+        taken = self._leases.take(self._observation.lease, self._holder, self._cluster)
         if taken is not None:
-            self._passed_at = None
-            self._mine = taken
+            self._last_pass_at = None
+            self._held_lease = taken
             self._renewed_at = now
-            self._watched = None
+            self._observation = None
             _log.info("this server is now the leader, with lease %d", taken.fence)
             self._wake.set()
 
-    def _stuck(self, now: float) -> bool:
+    def _is_pass_stuck(self, now: float) -> bool:
         began = self._pass_began
         return began is not None and now - began > STUCK_S
 
@@ -140,11 +143,11 @@ class LeaderElector:
         self._stopping.set()
         if self._thread is not None:
             self._thread.join(HOLD_S)
-        mine = self._mine
-        self._mine = None
-        if mine is not None:
+        lease = self._held_lease
+        self._held_lease = None
+        if lease is not None:
             try:
-                self._leases.release(mine.fence)
+                self._leases.release(lease.fence)
             except Unavailable as error:
                 _log.warning(
                     "the lease was not released, so another server can take over only after it "

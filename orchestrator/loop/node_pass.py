@@ -14,7 +14,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from itertools import takewhile
 from typing import Any
 
 from orchestrator.core.ledger.idle_gpus import (
@@ -36,21 +35,21 @@ from orchestrator.loop.usage_meter import UsageMeter
 from orchestrator.ports import MonitorBackend, NodeStore, StorageProofs, WallClock
 from orchestrator.services.event_log import log_node_events
 from workers.contract.health import CheckLevel, CheckResult, CheckStatus, HealthReport
+from workers.contract.messages import Incident
 from workers.system.background import start_thread
 
-LOOK_S = 1.0
-SAVE_S = 60.0
-
-
 _log = logging.getLogger(__name__)
-REPORTS_S = 0.5  # passes that follow each other faster reuse the monitors' reports
+# How often the cluster's GPUs are counted, and how often the counts are saved.
+COUNT_INTERVAL_S = 1.0
+SAVE_INTERVAL_S = 60.0
+REPORTS_REUSE_S = 0.5  # passes that follow each other faster reuse the monitors' reports
 # An incident is read again for this long, because its blame may move to a node that turns out to be
 # lost.
-AMENDED_S = 120.0
-# At a time; long checks must leave capacity for those that jobs wait for.
+INCIDENT_SETTLES_S = 120.0
+# Calls to monitors at a time. Load checks take long, and must leave room for those that jobs await.
 MAX_CALLS = 8
 MAX_LOAD_CHECKS = 4
-PARTNERS = 8  # offered to a network check
+MAX_PARTNERS = 8  # offered to a network check
 MonitorRequest = PendingCheck | PendingClear
 
 
@@ -78,7 +77,7 @@ class NodePass:
         self._calls: dict[str, tuple[MonitorRequest, Future[Any]]] = {}  # by node
         self._reports: dict[str, HealthReport] = {}
         self._reports_at = 0.0
-        self._incidents_seen = 0
+        self._last_settled_incident_id = 0
         self._capacity = CapacityMeter(store)
         self._usage = UsageMeter(store)
 
@@ -92,75 +91,95 @@ class NodePass:
 
         Raises VersionConflictError, LeaseLost, Unavailable.
         """
-        if world.nodes is None:
+        if world.nodes is None:  # Ray did not list them
             return world
         records = self._store.records()
         now = self._clock.now()
-        busy = {
+        observed = self._observe(world, world.nodes, records, now)
+
+        plan = plan_nodes(observed, now)
+        self._save(plan, fence)
+        self._skip_settled_incidents(observed.incidents, now)
+        replaced = {record.name for change in plan.changes for record in change.former}
+        records = {name: record for name, record in records.items() if name not in replaced}
+        records |= {change.record.name: change.record for change in plan.changes}
+
+        self._start_calls(records, observed.busy)
+        world = apply_cordons(
+            world, records, now, monitored=self._monitors is not None, proofs=observed.proofs
+        )
+        self._capacity.look(world, fence, now)
+        memory_percent = {
+            name: report.usage.memory_percent
+            for name, report in self._reports.items()
+            if report.usage.memory_percent
+        }
+        idle_gpus = self._usage.look(world, records, self._reports, fence, now)
+        return replace(world, memory_percent=memory_percent, idle_gpus=idle_gpus)
+
+    def _observe(
+        self,
+        world: ClusterView,
+        nodes: Sequence[Node],
+        records: Mapping[str, NodeRecord],
+        now: float,
+    ) -> NodePlanInput:
+        """Collect the input of the node rules from the monitors and the database."""
+        busy_node_ids = {
             place.node_id
-            for a in world.attempts.values()
-            if a.state is not AttemptState.ENDED
-            for place in a.nodes
+            for attempt in world.attempts.values()
+            if attempt.state is not AttemptState.ENDED
+            for place in attempt.nodes
         }
-        renamed = {
-            name: former[0] for name, former in find_former_records(records, world.nodes).items()
-        }
-        self._read_reports(records | renamed, now)
-        checked, cleared = self._results(records)
-        self._reports |= cleared
-        incidents = self._store.blaming(self._incidents_seen, now - DAY)
+        # A renamed node has no record yet, so the one under its former name stands in.
+        renamed = {name: former[0] for name, former in find_former_records(records, nodes).items()}
+        self._read_reports({**records, **renamed}, now)
+        check_results, reports_after_clear = self._collect_results(records)
+        self._reports |= reports_after_clear
+        incidents = self._store.blaming(self._last_settled_incident_id, now - DAY)
         alarms = self._store.alarms()
-        bundles = {job.id: job.spec.bundle for job in world.jobs}
         submitters = (
             self._store.submitters({incident.job_id for _, incident in incidents})
             if incidents
             else {}
         )
-        seen = NodePlanInput(
-            records,
-            world.nodes,
-            alarms,
-            busy,
-            self._reports,
-            incidents,
-            checked,
-            cleared,
-            bundles,
-            submitters,
-            world.jobs,
-        )
-        proofs = self._read_proofs(world.nodes, records)
-        plan = plan_nodes(replace(seen, proofs=proofs), now)
-        self._save(plan, fence)
-        settled = takewhile(lambda found: abs(now - found[1].at) > AMENDED_S, incidents)
-        self._incidents_seen = max((number for number, _ in settled), default=self._incidents_seen)
-        replaced = {record.name for change in plan.changes for record in change.former}
-        records = {name: record for name, record in records.items() if name not in replaced}
-        records |= {change.record.name: change.record for change in plan.changes}
-        self._start_calls(records, busy)
-        world = apply_cordons(
-            world, records, now, monitored=self._monitors is not None, proofs=proofs
-        )
-        self._capacity.look(world, fence, now)
-        used = {
-            name: report.usage.memory_percent
-            for name, report in self._reports.items()
-            if report.usage.memory_percent
-        }
-        return replace(
-            world,
-            memory_percent=used,
-            idle_gpus=self._usage.look(world, records, self._reports, fence, now),
+        return NodePlanInput(
+            records=records,
+            nodes=nodes,
+            alarms=alarms,
+            busy=busy_node_ids,
+            reports=self._reports,
+            incidents=incidents,
+            checked=check_results,
+            cleared=reports_after_clear,
+            bundles={job.id: job.spec.bundle for job in world.jobs},
+            submitters=submitters,
+            jobs=world.jobs,
+            proofs=self._read_proofs(nodes, records),
         )
 
+    def _skip_settled_incidents(
+        self, incidents: Sequence[tuple[int, Incident]], now: float
+    ) -> None:
+        """Stop reading the incidents that are too old to change. ``incidents``: oldest first."""
+        for incident_id, incident in incidents:
+            if abs(now - incident.at) <= INCIDENT_SETTLES_S:
+                return
+            self._last_settled_incident_id = incident_id
+
     def _read_reports(self, records: Mapping[str, NodeRecord], now: float) -> None:
-        if self._monitors is None or abs(now - self._reports_at) < REPORTS_S:
+        """Refresh the monitors' health reports, unless they are recent. A failure leaves none."""
+        if self._monitors is None or abs(now - self._reports_at) < REPORTS_REUSE_S:
             return
         self._reports = {}
         self._reports_at = now
         try:
             self._reports = self._monitors.reports(
-                {name: r.monitor_memory for name, r in records.items() if r.monitor_memory}
+                {
+                    name: record.monitor_memory
+                    for name, record in records.items()
+                    if record.monitor_memory
+                }
             )
         except Unavailable as error:
             _log.warning("cannot read the nodes' monitors: %s", error)
@@ -168,6 +187,7 @@ class NodePass:
     def _read_proofs(
         self, nodes: Sequence[Node], records: Mapping[str, NodeRecord]
     ) -> dict[str, StorageProof]:
+        """Return what is known about each node's access to the shared storage, by Ray id."""
         if self._proofs is None:
             return {}
         return self._proofs.proofs(
@@ -178,12 +198,12 @@ class NodePass:
             },
         )
 
-    def _results(
+    def _collect_results(
         self, records: Mapping[str, NodeRecord]
     ) -> tuple[dict[str, tuple[CheckResult, ...]], dict[str, HealthReport]]:
-        """Return the results of pending checks and clears.
+        """Return the results of finished checks, and the reports after finished clears, by node.
 
-        Each is kept until a saved record no longer waits for it.
+        Each is kept until the node's saved record no longer waits for it.
         """
         checked = {}
         cleared = {}
@@ -191,10 +211,8 @@ class NodePass:
             if not future.done():
                 continue
             error = future.exception()
-            if name not in records or request not in (
-                records[name].pending_check,
-                records[name].pending_clear,
-            ):
+            record = records.get(name)
+            if record is None or request not in (record.pending_check, record.pending_clear):
                 del self._calls[name]
             elif isinstance(request, PendingCheck):
                 checked[name] = (
@@ -216,45 +234,45 @@ class NodePass:
             self._store.save(plan, fence)
             log_node_events(plan.all_events)
 
-    def _start_calls(self, records: Mapping[str, NodeRecord], busy: Collection[str]) -> None:
+    def _start_calls(
+        self, records: Mapping[str, NodeRecord], busy_node_ids: Collection[str]
+    ) -> None:
+        """Start the pending checks and clears in the background, as far as the limits allow."""
         running = {
             name: request for name, (request, future) in self._calls.items() if not future.done()
         }
-        due = [
-            (name, asked)
-            for name, r in records.items()
-            if r.reachable and (asked := r.pending_clear or r.pending_check)
-        ]
-        for name, request in sorted(
-            due,
-            key=lambda pair: (isinstance(pair[1], PendingCheck) and pair[1].routine, pair[1].at),
-        ):
+        for name, request in _list_pending_requests(records):
             if len(running) >= MAX_CALLS:
                 return
-            started = name in running or (name in self._calls and self._calls[name][0] == request)
-            is_at_capacity = (
-                records[name].is_held(busy)
-                or sum(map(_is_load, running.values())) >= MAX_LOAD_CHECKS
-            )
-            if started or (_is_load(request) and is_at_capacity):
+            last_request, _ = self._calls.get(name, (None, None))
+            if name in running or last_request == request:
                 continue
-            idle = [
-                r.name
-                for r in records.values()
-                if r.takes_jobs and r.name != name and not r.is_held(busy)
+            if _is_load_check(request):
+                running_load_checks = sum(map(_is_load_check, running.values()))
+                if records[name].is_held(busy_node_ids) or running_load_checks >= MAX_LOAD_CHECKS:
+                    continue
+            idle_names = [
+                other.name
+                for other in records.values()
+                if other.takes_jobs and other.name != name and not other.is_held(busy_node_ids)
             ]
-            future = self._submit(partial(self._call, name, request, idle[:PARTNERS]))
+            partners = idle_names[:MAX_PARTNERS]
+            future = self._submit(partial(self._call_monitor, name, request, partners))
             self._calls[name] = (request, future)
             running[name] = request
-            future.add_done_callback(self._ended)
+            future.add_done_callback(self._wake_on_success)
 
-    def _ended(self, future: Future[Any]) -> None:
+    def _wake_on_success(self, future: Future[Any]) -> None:
         if future.exception() is None:  # a call that fails at once must not make the loop spin
             self._wake.set()
 
-    def _call(
+    def _call_monitor(
         self, name: str, request: MonitorRequest, partners: Sequence[str]
     ) -> HealthReport | tuple[CheckResult, ...]:
+        """Clear a node's condition and return its new report, or check it and return the results.
+
+        ``partners``: idle nodes for the network check, which runs only if no other check failed.
+        """
         if self._monitors is None:
             raise Unavailable("the node has no monitor")
         if isinstance(request, PendingClear):
@@ -269,22 +287,40 @@ class NodePass:
         return results
 
 
-def _is_load(request: MonitorRequest) -> bool:
+def _is_load_check(request: MonitorRequest) -> bool:
     return isinstance(request, PendingCheck) and request.level is CheckLevel.LOAD
+
+
+def _list_pending_requests(records: Mapping[str, NodeRecord]) -> list[tuple[str, MonitorRequest]]:
+    """Return each reachable node's name and next request: oldest first, routine checks last."""
+    requests = {}
+    for name, record in records.items():
+        request = record.pending_clear or record.pending_check
+        if record.reachable and request:
+            requests[name] = request
+
+    def sort_key(name: str) -> tuple[bool, float]:
+        request = requests[name]
+        is_routine = isinstance(request, PendingCheck) and request.routine
+        return is_routine, request.at
+
+    return [(name, requests[name]) for name in sorted(requests, key=sort_key)]
 
 
 class CapacityMeter:
     """Records how many GPUs the cluster has, and how many of them no job holds.
 
-    Collects in memory, and saves every ``SAVE_S``. What a server had not saved when it stopped
-    is unknown time."""
+    Collects in memory, and saves every ``SAVE_INTERVAL_S``. What a server had not saved when it
+    stopped is unknown time.
+    """
 
     def __init__(self, store: NodeStore) -> None:
         self._store = store
         self._fence: int | None = None
         self._gpus: dict[LabelPairs, GpuCapacity] = {}
         self._unsaved: CapacityByHour = {}
-        self._looked_at = self._saved_at = 0.0
+        self._counted_at = 0.0
+        self._saved_at = 0.0
 
     def look(self, world: ClusterView, fence: int, now: float) -> None:
         """Count the GPUs and save their time, when due. Raises LeaseLost, Unavailable."""
@@ -292,12 +328,12 @@ class CapacityMeter:
             self._fence = fence
             self._gpus = {}
             self._saved_at = now
-        elif abs(now - self._looked_at) < LOOK_S:
+        elif abs(now - self._counted_at) < COUNT_INTERVAL_S:
             return
-        self._unsaved = add_capacity_time(self._unsaved, self._gpus, self._looked_at, now)
+        self._unsaved = add_capacity_time(self._unsaved, self._gpus, self._counted_at, now)
         self._gpus = count_gpus(world.nodes or (), world.attempts.values())
-        self._looked_at = now
-        if self._unsaved and abs(now - self._saved_at) >= SAVE_S:
+        self._counted_at = now
+        if self._unsaved and abs(now - self._saved_at) >= SAVE_INTERVAL_S:
             # No second try: a write that failed may have been committed.
             hours = self._unsaved
             self._unsaved = {}

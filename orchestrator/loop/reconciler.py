@@ -40,8 +40,8 @@ from orchestrator.services.secrets import JobSecrets
 _log = logging.getLogger(__name__)
 
 # Requests to the autoscaler
-EVERY_S = 5.0  # between two requests; the autoscaler looks this often
-REPEAT_S = 60.0  # a restarted Ray has forgotten the request
+DEMAND_INTERVAL_S = 5.0  # between two requests; the autoscaler looks this often
+DEMAND_REPEAT_S = 60.0  # a restarted Ray has forgotten the request
 
 
 # Pauses between passes
@@ -53,7 +53,7 @@ IDLE_S = 5.0  # no groups
 FOLLOW_S = 5.0  # another server leads; getting the lease ends the pause
 RETRY_S = 1.0  # the pass failed
 # For actions; half of the parallel calls to Ray, so that observing always has free slots.
-THREADS = 16
+ACTION_THREADS = 16
 
 
 @dataclass(frozen=True)
@@ -98,16 +98,18 @@ class Reconciler:
         warm_up_pass: WarmUpPass | None = None,
         member_ended: Callable[[], None] = lambda: None,
     ) -> None:
-        """``settle``, ``submit``, ``with_user``: see ``ActionExecutor``.
+        """Assemble the loop. It runs only after ``start``.
 
-        ``ranks_may_outlive_ray``: see ``ClusterObserver``. ``node_pass``: None: no node rules.
+        ``ActionExecutor`` explains ``settle``, ``submit`` and ``with_user``, and
+        ``ClusterObserver`` explains ``ranks_may_outlive_ray``. A pass that is None is skipped.
+        ``member_ended`` is called when a member of a sweep or study has ended.
         """
         self._store = store
         self._clock = clock
         self._roots = roots
         self._wake = wake
         self._lease = lease
-        self._pool = ThreadPoolExecutor(THREADS, "keepstep-do")
+        self._pool = ThreadPoolExecutor(ACTION_THREADS, "keepstep-do")
         self._observer = ClusterObserver(
             store,
             groups,
@@ -132,10 +134,10 @@ class Reconciler:
         self._stopping = threading.Event()
         self._errors = 0
         # Jobs for which the last pass could not make or save a decision.
-        self._failed: set[str] = set()
+        self._failed_job_ids: set[str] = set()
         self._passes = 0
-        self._seconds = 0.0
-        self._refused = 0
+        self._pass_seconds = 0.0
+        self._refused_passes = 0
         # Unix seconds at which the last complete pass had saved its decisions.
         self.last_pass_at: float | None = None
 
@@ -149,8 +151,8 @@ class Reconciler:
         leads = self._lease.fence is not None
         return ReconcilerStats(
             self._passes,
-            self._seconds,
-            self._refused,
+            self._pass_seconds,
+            self._refused_passes,
             self.errors,
             self.last_pass_at,
             leads,
@@ -182,9 +184,9 @@ class Reconciler:
         self._lease.pass_begins()
         began = time.perf_counter()
         try:
-            pause = self._pass(fence)
+            pause = self._run_pass(fence)
             self._passes += 1
-            self._seconds += time.perf_counter() - began
+            self._pass_seconds += time.perf_counter() - began
         except LeaseLost as error:
             _log.warning("the reconciler stopped this pass: %s", error)
             self._lease.drop(fence)
@@ -193,29 +195,35 @@ class Reconciler:
             self._lease.pass_ends(self.last_pass_at)
         return pause
 
-    def _pass(self, fence: int) -> float:
-        world = self._observer.world(fence, *self._executor.collect())
+    def _run_pass(self, fence: int) -> float:
+        """Observe, decide, save and act once. Return the pause until the next pass in seconds."""
+        removed_groups, removal_problems = self._executor.collect()
+        world = self._observer.world(fence, removed_groups, removal_problems)
         world = self._judge_nodes(self._without_failed_reports(world), fence)
         if self._warm_up_pass is not None:
             world = replace(world, warm_nodes=self._warm_up_pass.warm_nodes)
         now = self._clock.now()
         world = self._judge_costs(world, fence, now)
-        decided = plan_jobs(world, now, self._roots, resting=self._resting)
-        self._failed = decided.broken.keys() - self._failed
-        for job_id, error in decided.broken.items():
+        plan = plan_jobs(world, now, self._roots, resting=self._resting)
+        # If a job broke even without its report, the next pass reads its report again.
+        self._failed_job_ids = plan.broken.keys() - self._failed_job_ids
+        for job_id, error in plan.broken.items():
             self._errors += 1
             _log.error("%s", error, extra={"job": job_id})
-        done, conflicts = self._save(decided, fence)
+        saved_steps, conflicts = self._save(plan, fence)
         self.last_pass_at = self._clock.now()
-        actions = [action for step in done for action in step.actions]
-        self._executor.start([*actions, *decided.sweep])
+        actions = [action for step in saved_steps for action in step.actions]
+        self._executor.start([*actions, *plan.sweep])
         if world.nodes is not None:
-            self._autoscaling.ask_for(decided.demand, now)
+            self._autoscaling.ask_for(plan.demand, now)
         self._warm_free_nodes(world, now)
-        before = {job.id: job for job in world.jobs}
-        if conflicts or any(_has_state_changed(step, before[step.job.id], world) for step in done):
+        jobs_before = {job.id: job for job in world.jobs}
+        if conflicts or any(
+            _has_state_changed(step, jobs_before[step.job.id], world) for step in saved_steps
+        ):
             return SOON_S
-        return min(_pause(decided, world, now), IDLE_S if self._node_pass is None else NODES_S)
+        longest_pause_s = IDLE_S if self._node_pass is None else NODES_S
+        return min(_choose_pause_s(plan, world, now), longest_pause_s)
 
     def _without_failed_reports(self, world: ClusterView) -> ClusterView:
         """Leave out the reports that may have caused a failure in the last pass.
@@ -224,20 +232,20 @@ class Reconciler:
         """
         problem = "the server could not process it, and its log says why"
         refused = {
-            key: refuse_report(view, problem)
-            for key, view in world.groups.items()
-            if key[0] in self._failed
+            (job_id, attempt): refuse_report(view, problem)
+            for (job_id, attempt), view in world.groups.items()
+            if job_id in self._failed_job_ids
         }
         return replace(world, groups=world.groups | refused)
 
     def _judge_nodes(self, world: ClusterView, fence: int) -> ClusterView:
-        """Apply the node rules. If they fail, jobs go on with the wishes that are saved."""
+        """Apply the node rules. If they fail, jobs go on with the saved cordons."""
         if self._node_pass is None:
             return world
         try:
             return self._node_pass.run(world, fence)
         except VersionConflictError:
-            self._wake.set()
+            self._wake.set()  # someone has just changed a node, so decide again at once
         except (Unavailable, LeaseLost):
             raise
         except Exception:
@@ -265,52 +273,54 @@ class Reconciler:
             self._errors += 1
             _log.exception("KeepStep cannot warm free nodes, so they may take over more slowly")
 
-    def _save(self, decided: ReconcilePlan, fence: int) -> tuple[list[JobUpdate], int]:
+    def _save(self, plan: ReconcilePlan, fence: int) -> tuple[list[JobUpdate], int]:
         """Save the decisions. Return those whose actions may start, and the number of conflicts."""
-        done = []
+        saved_steps = []
         conflicts = 0
-        for step in decided.steps:
+        for step in plan.steps:
             try:
                 if step.changed and not step.explanation_only:
                     self._store.save_step(step, fence)
                     log_events(*step.events)
                     if step.job.member_of and step.job.state.final:
                         self._member_ended()
-                done.append(step)
+                saved_steps.append(step)
             except VersionConflictError:
                 conflicts += 1
             except (Unavailable, LeaseLost):
                 raise
             except Exception:
                 self._errors += 1
-                self._failed.add(step.job.id)
+                self._failed_job_ids.add(step.job.id)
                 _log.exception(
                     "a decision about this job cannot be saved; the next pass tries again",
                     extra={"job": step.job.id},
                 )
         # One transaction for all, because the whole queue may have a new reason to wait.
-        self._store.save_explanations([step.job for step in done if step.explanation_only], fence)
-        return done, conflicts
+        self._store.save_explanations(
+            [step.job for step in saved_steps if step.explanation_only], fence
+        )
+        return saved_steps, conflicts
 
     def _run(self) -> None:
         while not self._stopping.is_set():
             self._wake.clear()
-            computed = time.thread_time()
+            cpu_before_s = time.thread_time()
             try:
-                pause = self.once()
+                pause_s = self.once()
             except Unavailable as error:
-                self._refused += 1
+                self._refused_passes += 1
                 _log.warning("a reconciler pass failed; retrying in %g s: %s", RETRY_S, error)
-                pause = RETRY_S
+                pause_s = RETRY_S
             except Exception:
                 self._errors += 1
                 _log.exception("a reconciler pass failed; retrying in %g s", RETRY_S)
-                pause = RETRY_S
+                pause_s = RETRY_S
             # Pause at least as long as the pass computed, even if woken: API requests share the
             # interpreter.
-            if self._stopping.wait(min(time.thread_time() - computed, SETTLED_S)):
+            if self._stopping.wait(min(time.thread_time() - cpu_before_s, SETTLED_S)):
                 return
-            self._wake.wait(pause)
+            self._wake.wait(pause_s)
 
 
 def _has_state_changed(step: JobUpdate, before: Job, world: ClusterView) -> bool:
@@ -323,29 +333,30 @@ def _has_state_changed(step: JobUpdate, before: Job, world: ClusterView) -> bool
     return step.attempt is not None and (old is None or old.state is not step.attempt.state)
 
 
-def _pause(decided: ReconcilePlan, world: ClusterView, now: float) -> float:
-    live = [
+def _choose_pause_s(plan: ReconcilePlan, world: ClusterView, now: float) -> float:
+    """Return the pause until the next pass. It is short while groups start, recover or end."""
+    live_steps = [
         step
-        for step in decided.steps
+        for step in plan.steps
         if step.attempt is not None and step.attempt.state is not AttemptState.ENDED
     ]
-    settled = all(
+    are_all_training = all(
         step.job.state is JobState.RUNNING
         and step.attempt
         and step.attempt.state is AttemptState.ACTIVE
-        for step in live
+        for step in live_steps
     )
-    if not live:
-        pause = IDLE_S
-    elif settled:
-        pause = SETTLED_S
+    if not live_steps:
+        pause_s = IDLE_S
+    elif are_all_training:
+        pause_s = SETTLED_S
     else:
-        pause = UNSETTLED_S
+        pause_s = UNSETTLED_S
     if any(job.state is JobState.PENDING for job in world.jobs):
-        pause = min(pause, SETTLED_S)
-    if decided.look_again_at is None:
-        return pause
-    return max(SOON_S, min(pause, decided.look_again_at - now))
+        pause_s = min(pause_s, SETTLED_S)
+    if plan.look_again_at is None:
+        return pause_s
+    return max(SOON_S, min(pause_s, plan.look_again_at - now))
 
 
 class DemandReporter:
@@ -354,20 +365,24 @@ class DemandReporter:
     def __init__(self, nodes: NodeBackend, submit: TaskSubmitter) -> None:
         self._nodes = nodes
         self._submit = submit
-        self._known: ClusterDemand | None = None  # None: an earlier server may have left a request
+        # None: unknown, because a call has failed or an earlier server may have left a request.
+        self._delivered_demand: ClusterDemand | None = None
         self._asked_at = 0.0
         self._call: Future[bool] | None = None
 
     def ask_for(self, demand: ClusterDemand, now: float) -> None:
+        """Send ``demand`` in the background, if it has changed or Ray may have forgotten it."""
         waited_s = abs(now - self._asked_at)
-        needs_repeat = bool(demand) and waited_s >= REPEAT_S
-        is_due = waited_s >= EVERY_S and (demand != self._known or needs_repeat)
+        needs_repeat = bool(demand) and waited_s >= DEMAND_REPEAT_S
+        is_due = waited_s >= DEMAND_INTERVAL_S and (
+            demand != self._delivered_demand or needs_repeat
+        )
         if is_due and (self._call is None or self._call.done()):
             self._call = self._submit(lambda: self._send(demand))
             self._asked_at = now
 
     def _send(self, demand: ClusterDemand) -> bool:
-        self._known = None
+        self._delivered_demand = None
         try:
             self._nodes.ask_for(demand)
         except Exception as error:
@@ -377,5 +392,5 @@ class DemandReporter:
                 exc_info=not isinstance(error, Unavailable),
             )
             return False
-        self._known = demand
+        self._delivered_demand = demand
         return True

@@ -1,6 +1,4 @@
-"""Follows the usage that the nodes' monitors report: saves it, and finds the GPUs that jobs leave
-idle.
-"""
+"""Saves the usage that the nodes' monitors report, and finds the GPUs that jobs leave idle."""
 
 from __future__ import annotations
 
@@ -20,7 +18,7 @@ from orchestrator.ports import NodeStore
 from workers.contract.health import HealthReport, Usage
 from workers.health.machine_reports import merge_usage
 
-LOOK_S = 5.0
+LOOK_INTERVAL_S = 5.0
 STALE_S = 90.0  # an older report or look says nothing about the GPUs now
 
 
@@ -44,14 +42,14 @@ class UsageMeter:
         fence: int,
         now: float,
     ) -> dict[str, IdleGpus]:
-        """Return the idle GPUs by job id.
+        """Return the idle GPUs by job id, and save a usage sample if one is due.
 
         ``records`` and ``reports`` are by node name. Raises LeaseLost, Unavailable.
         """
         if abs(now - self._looked_at) > STALE_S:
             self._unused_since = {}
             self._idle = {}
-        if not reports or abs(now - self._looked_at) < LOOK_S:
+        if not reports or abs(now - self._looked_at) < LOOK_INTERVAL_S:
             return self._idle
         is_sample_due = now // SAMPLE_S != self._looked_at // SAMPLE_S
         self._looked_at = now
@@ -60,27 +58,27 @@ class UsageMeter:
             for name, record in records.items()
             if record.reachable and name in reports
         ]
-        parts = {
+        # A machine with several workers reports one part for each of them.
+        parts_by_machine = {
             record.name: report.parts or ((record.seen.id, report),) for record, report in reporting
         }
-        usage = assign_jobs(
-            {
-                node_id: _current_usage(report, now)
-                for each in parts.values()
-                for node_id, report in each
-            },
-            world,
-        )
+        usage_by_node_id = {
+            node_id: _current_usage(report, now)
+            for parts in parts_by_machine.values()
+            for node_id, report in parts
+        }
+        usage = assign_jobs(usage_by_node_id, world)
         self._unused_since = track_unused_gpus(self._unused_since, usage, world, now)
         self._idle = find_idle_gpus(self._unused_since, now)
         if usage and is_sample_due:
             samples = {
-                name: merge_usage([usage[node_id] for node_id, _ in each])
-                for name, each in parts.items()
+                name: merge_usage([usage[node_id] for node_id, _ in parts])
+                for name, parts in parts_by_machine.items()
             }
             self._store.save_usage(samples, fence, now)
         return self._idle
 
 
 def _current_usage(report: HealthReport, now: float) -> Usage:
+    """Return the usage in a report, without its GPUs if the report is stale."""
     return report.usage if abs(now - report.at) <= STALE_S else replace(report.usage, gpus=())

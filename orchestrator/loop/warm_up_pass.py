@@ -35,7 +35,7 @@ from workers.contract.secrets import Secrets
 from workers.system.background import start_thread
 
 _log = logging.getLogger(__name__)
-LOOK_S = 2.0  # between looks, unless a warm-up may have to give way
+LOOK_INTERVAL_S = 2.0  # between looks, unless a warm-up may have to give way
 NODES_PER_S = 100  # a large cluster gets fewer looks
 
 
@@ -61,130 +61,146 @@ class WarmUpPass:
         self._secrets = secrets
         self._with_user = with_user
         self._submit = submit
-        self._known: dict[WarmUpSite, WarmUpState] = {}
+        self._states: dict[WarmUpSite, WarmUpState] = {}
         self._calls: dict[WarmUpSite, Future[bool]] = {}
-        self._launchers: dict[str, int] = {}  # by node id: how many were ready at the last look
-        self._was_free: Collection[str] = ()
-        self._judged: object = None  # what the rule saw last
+        self._ready_launchers: dict[str, int] = {}  # their number at the last look, by node id
+        self._previously_free_ids: Collection[str] = ()
+        self._last_rule_input: object = None  # of ``choose_warm_ups``, if it chose nothing
         self._looked_at = -math.inf
         self.warm_nodes: dict[str, list[str]] = {}
 
     def run(self, world: ClusterView, reports: Mapping[str, HealthReport], now: float) -> None:
-        """Start and end warm-ups. ``reports``: of the monitors, by node name. Waits for no node."""
-        if world.nodes is None or (
-            not self._calls
-            and abs(now - self._looked_at) < max(LOOK_S, len(world.nodes) / NODES_PER_S)
-        ):
+        """Start and end warm-ups, and update ``warm_nodes``, without waiting for any node.
+
+        ``reports``: the monitors' health reports, by node name.
+        """
+        if world.nodes is None:
+            return
+        interval_s = max(LOOK_INTERVAL_S, len(world.nodes) / NODES_PER_S)
+        # While a warm-up runs, look in every pass, because it may have to give way to a job.
+        if not self._calls and abs(now - self._looked_at) < interval_s:
             return
         self._looked_at = now
-        free = find_free_nodes(world)
-        jobs = find_jobs(world, self._frameworks, now) if free or self._calls else []
+        free_nodes = find_free_nodes(world)
+        jobs = find_jobs(world, self._frameworks, now) if free_nodes or self._calls else []
         workloads = {job.id: warm_up_key(job) for job in jobs}
-        self._notice_lost_launchers(free, reports, now)
-        self._collect(now)
-        self._drop_unwanted(world, free, workloads)
+        self._notice_lost_launchers(free_nodes, reports, now)
+        self._collect_results(now)
+        self._drop_unwanted(world, free_nodes, workloads)
         self._give_way_to_checks(world, now)
         # A node that has just become free may be about to get the next job.
-        settled = [
+        lastingly_free = [
             node
-            for node in free.values()
-            if node.id in self._was_free and node.id not in world.in_check
+            for node in free_nodes.values()
+            if node.id in self._previously_free_ids and node.id not in world.in_check
         ]
-        self._was_free = free.keys()
-        self._start(world, jobs, settled, now)
-        nodes_of: dict[WarmUpKey, list[str]] = {}
-        for site, warm_up in self._known.items():
+        self._previously_free_ids = free_nodes.keys()
+        self._start_warm_ups(world, jobs, lastingly_free, now)
+        nodes_by_workload: dict[WarmUpKey, list[str]] = {}
+        for site, warm_up in self._states.items():
             if warm_up.is_warm:
-                nodes_of.setdefault(site.workload, []).append(site.node_id)
+                nodes_by_workload.setdefault(site.workload, []).append(site.node_id)
         self.warm_nodes = {
-            job_id: nodes_of[workload]
+            job_id: nodes_by_workload[workload]
             for job_id, workload in workloads.items()
-            if workload in nodes_of
+            if workload in nodes_by_workload
         }
 
     def _notice_lost_launchers(
-        self, free: Mapping[str, Node], reports: Mapping[str, HealthReport], now: float
+        self, free_nodes: Mapping[str, Node], reports: Mapping[str, HealthReport], now: float
     ) -> None:
-        before = self._launchers
-        self._launchers = {}
-        for site, warm_up in self._known.items():
-            if site.node_id in free and (report := reports.get(free[site.node_id].name)):
-                usage = dict(report.parts).get(site.node_id, report).usage
-                ready = self._launchers[site.node_id] = sum(
-                    launcher.ready for launcher in usage.warm_launchers
-                )
-                if (
-                    ready < before.get(site.node_id, 0)
-                    and warm_up.is_warm
-                    and not warm_up.is_running
-                ):
-                    self._known[site] = warm_up.lose_launcher(now)
+        """Mark the warm-ups on nodes that report fewer ready launchers than at the last look."""
+        ready_before = self._ready_launchers
+        self._ready_launchers = {}
+        for site, warm_up in self._states.items():
+            if site.node_id not in free_nodes:
+                continue
+            report = reports.get(free_nodes[site.node_id].name)
+            if not report:
+                continue
+            # A machine with several workers reports one part for each of them.
+            usage = dict(report.parts).get(site.node_id, report).usage
+            ready_count = sum(launcher.ready for launcher in usage.warm_launchers)
+            self._ready_launchers[site.node_id] = ready_count
+            has_lost_launcher = ready_count < ready_before.get(site.node_id, 0)
+            if has_lost_launcher and warm_up.is_warm and not warm_up.is_running:
+                self._states[site] = warm_up.lose_launcher(now)
 
-    def _collect(self, now: float) -> None:
-        for site in [site for site, call in self._calls.items() if call.done()]:
-            warm_up = self._known[site]
-            self._known[site] = (
-                warm_up.succeed(now) if self._calls.pop(site).result() else warm_up.fail(now)
-            )
+    def _collect_results(self, now: float) -> None:
+        finished = [site for site, call in self._calls.items() if call.done()]
+        for site in finished:
+            warm_up = self._states[site]
+            has_succeeded = self._calls.pop(site).result()
+            self._states[site] = warm_up.succeed(now) if has_succeeded else warm_up.fail(now)
 
     def _drop_unwanted(
-        self, world: ClusterView, free: Collection[str], workloads: Mapping[str, WarmUpKey]
+        self, world: ClusterView, free_ids: Collection[str], workloads: Mapping[str, WarmUpKey]
     ) -> None:
-        """Forget nodes that were taken and jobs that have ended.
+        """Forget or end the warm-ups on nodes that were taken, and those for jobs that have ended.
 
-        A warm-up goes on if its own job arrives, which needs the same work.
+        A warm-up goes on if its own job has taken the node, because that job needs the same work.
+        ``workloads``: by the id of each running job.
         """
         wanted = set(workloads.values())
-        for site in [
-            site for site in self._known if site.node_id not in free or site.workload not in wanted
-        ]:
-            own = (
-                world.attempts[job_id]
+        for site in list(self._states):
+            if site.node_id in free_ids and site.workload in wanted:
+                continue
+            if site not in self._calls:
+                del self._states[site]
+                continue
+            is_taken_by_own_job = any(
+                place.node_id == site.node_id
                 for job_id, workload in workloads.items()
                 if workload == site.workload
+                for place in world.attempts[job_id].nodes
             )
-            if site not in self._calls:
-                del self._known[site]
-            elif not any(
-                place.node_id == site.node_id for attempt in own for place in attempt.nodes
-            ):
+            if not is_taken_by_own_job:
                 self._submit(partial(self._warm_ups.end_warm_up, site.node_id))
 
     def _give_way_to_checks(self, world: ClusterView, now: float) -> None:
-        """A check that fails on a node without jobs counts as proof of a fault, so no build may
+        """Interrupt the warm-ups on nodes that are being checked.
+
+        A check that fails on a node without jobs counts as proof of a fault, so no build may
         disturb it.
         """
         for site in self._calls:
             if site.node_id in world.in_check:
-                self._known[site] = self._known[site].interrupt(now)
+                self._states[site] = self._states[site].interrupt(now)
                 self._submit(partial(self._warm_ups.end_warm_up, site.node_id))
 
-    def _start(self, world: ClusterView, jobs: list[Job], nodes: list[Node], now: float) -> None:
+    def _start_warm_ups(
+        self, world: ClusterView, jobs: list[Job], nodes: list[Node], now: float
+    ) -> None:
+        """Choose which of the free ``nodes`` to warm for ``jobs``, and start that in threads."""
         requests = list_requests(jobs, world)
-        due = [site for site, warm_up in self._known.items() if warm_up.due_at <= now]
-        seen = requests, nodes, due, dict(self._known)
-        if not requests or seen == self._judged:
+        due = [site for site, warm_up in self._states.items() if warm_up.due_at <= now]
+        rule_input = requests, nodes, due, dict(self._states)
+        # The rule chose nothing for the same input last time, so it need not run again.
+        if not requests or rule_input == self._last_rule_input:
             return
-        self._judged = seen
-        names = {node.id: node.name for node in nodes}
-        by_id = {job.id: job for job in jobs}
-        for site, job_id in choose_warm_ups(requests, nodes, self._known, now).items():
+        self._last_rule_input = rule_input
+        node_names = {node.id: node.name for node in nodes}
+        jobs_by_id = {job.id: job for job in jobs}
+        for site, job_id in choose_warm_ups(requests, nodes, self._states, now).items():
+            # Describe the warm-up as the job's attempt with this one node.
             attempt = replace(
-                world.attempts[job_id], nodes=(NodePlace(0, site.node_id, names[site.node_id]),)
+                world.attempts[job_id],
+                nodes=(NodePlace(0, site.node_id, node_names[site.node_id]),),
             )
-            self._calls[site] = self._submit(partial(self._warm_up, by_id[job_id], attempt))
-            self._known[site] = self._known.get(site, WarmUpState()).start(now)
-            self._judged = None
+            self._calls[site] = self._submit(partial(self._warm_up, jobs_by_id[job_id], attempt))
+            self._states[site] = self._states.get(site, WarmUpState()).start(now)
+            self._last_rule_input = None
 
     def _warm_up(self, job: Job, attempt: Attempt) -> bool:
-        names = job.spec.secrets
+        """Warm the only node of ``attempt`` for a job, log the result, and return if it worked."""
+        secret_names = job.spec.secrets
         node = attempt.nodes[0].label
         try:
-            # Only a build needs the values.
+            # Only the build of a runtime needs the values of the secrets.
             secrets = (
-                self._secrets.of(job.id, names)
+                self._secrets.of(job.id, secret_names)
                 if job.spec.runtime
-                else Secrets(dict.fromkeys(names, ""))
+                else Secrets(dict.fromkeys(secret_names, ""))
             )
             problem = self._warm_ups.warm_up(
                 self._with_user(build_group_spec(job, attempt, self._roots)), secrets

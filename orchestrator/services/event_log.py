@@ -15,14 +15,14 @@ _log = logging.getLogger(__name__)
 def log_events(*events: JobEvent) -> None:
     """Log events. Call this after they are saved."""
     for event in events:
-        about = {
+        log_fields = {
             "job": event.job_id,
             "attempt": event.attempt,
             "generation": event.generation,
             "rank": event.rank,
             "reason": event.reason,
         }
-        _log.info("%s", mark_source(event.message, event.source), extra=about)
+        _log.info("%s", mark_source(event.message, event.source), extra=log_fields)
 
 
 def log_node_events(events: Iterable[NodeEventRecord]) -> None:

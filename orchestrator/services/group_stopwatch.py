@@ -1,8 +1,8 @@
-"""Measures how long this server has observed each group in its current state, with the monotonic
-clock.
+"""Measures how long this server has observed each group in its current state.
 
-Deadlines use these durations instead of saved times: the clocks of two servers may differ, and time
-without a server or without Ray must not count, because no request could reach the group.
+Deadlines use these monotonic durations instead of saved times. The clocks of two servers may
+differ. Also, time without a server or without Ray must not count, because no request could reach
+the group.
 """
 
 from __future__ import annotations
@@ -17,18 +17,20 @@ from orchestrator.core.model.states import AttemptState
 
 AttemptKey = tuple[str, int]
 # The most that counts between two observations; if more time passed, this server was suspended.
-LONGEST_S = 10.0
+MAX_COUNTED_GAP_S = 10.0
 BREAK_S = 30.0  # a longer time between two observations is a break in watching
 
 
 @dataclass(frozen=True)
 class _GroupTimes:
-    at: float
+    """The durations that this server has measured for one group, up to its last observation."""
+
+    at: float  # of that observation, on the monotonic clock
     state: AttemptState
     in_state_s: float = 0.0
     absent_s: float | None = None  # None: not absent
-    watched_s: float = 0.0
-    unknown: bool = False
+    watched_s: float = 0.0  # since the last break in watching
+    was_presence_unknown: bool = False
 
 
 class GroupStopwatch:
@@ -36,7 +38,7 @@ class GroupStopwatch:
 
     def __init__(self, monotonic: Callable[[], float] = time.monotonic) -> None:
         self._monotonic = monotonic
-        self._seen: dict[AttemptKey, _GroupTimes] = {}
+        self._times: dict[AttemptKey, _GroupTimes] = {}
         self._fence: int | None = None
 
     def time(
@@ -50,40 +52,47 @@ class GroupStopwatch:
         A new ``fence`` resets them, because another server may have led.
         """
         now = self._monotonic()
-        before = self._seen if fence == self._fence else {}
-        seen = {
-            key: _advance_times(before.get(key), view, attempts[key[0]].state, now)
-            for key, view in views.items()
-        }
-        # At once, for several may look at a time.
-        self._seen = seen
+        previous_times = self._times if fence == self._fence else {}
+        times = {}
+        for key, view in views.items():
+            job_id, _ = key
+            times[key] = _advance_times(previous_times.get(key), view, attempts[job_id].state, now)
+        # Replace the whole dict, because several threads may observe at the same time.
+        self._times = times
         self._fence = fence
-        return {key: _with_times(view, seen[key]) for key, view in views.items()}
+        return {key: _with_times(view, times[key]) for key, view in views.items()}
 
 
-def _with_times(view: GroupView, seen: _GroupTimes) -> GroupView:
+def _with_times(view: GroupView, times: _GroupTimes) -> GroupView:
     absence = view.absence
-    if absence is not None and seen.absent_s is not None:
-        absence = replace(absence, for_s=seen.absent_s)
-    return replace(view, in_state_s=seen.in_state_s, absence=absence, watched_s=seen.watched_s)
+    if absence is not None and times.absent_s is not None:
+        absence = replace(absence, for_s=times.absent_s)
+    return replace(view, in_state_s=times.in_state_s, absence=absence, watched_s=times.watched_s)
 
 
 def _advance_times(
     last: _GroupTimes | None, view: GroupView, state: AttemptState, now: float
 ) -> _GroupTimes:
-    absent = view.presence is GroupPresence.ABSENT
-    unknown = view.presence is GroupPresence.UNKNOWN
+    """Return a group's durations after a new observation. ``last`` is None for the first one."""
+    is_absent = view.presence is GroupPresence.ABSENT
+    is_unknown = view.presence is GroupPresence.UNKNOWN
     if last is None:
-        return _GroupTimes(now, state, absent_s=0.0 if absent else None, unknown=unknown)
-    passed_s = min(now - last.at, LONGEST_S)
-    in_state_s = (
-        last.in_state_s + (passed_s if view.presence is not GroupPresence.UNKNOWN else 0.0)
-        if state is last.state
-        else 0.0
-    )
-    absent_s = None if not absent else 0.0 if last.absent_s is None else last.absent_s + passed_s
-    watched_s = 0.0 if last.unknown or now - last.at > BREAK_S else last.watched_s + now - last.at
-    return _GroupTimes(now, state, in_state_s, absent_s, watched_s, unknown)
+        return _GroupTimes(
+            now, state, absent_s=0.0 if is_absent else None, was_presence_unknown=is_unknown
+        )
+    passed_s = min(now - last.at, MAX_COUNTED_GAP_S)
+    if state is not last.state:
+        in_state_s = 0.0
+    elif is_unknown:  # no request could reach the group, so this time does not count
+        in_state_s = last.in_state_s
+    else:
+        in_state_s = last.in_state_s + passed_s
+    absent_s = None
+    if is_absent:
+        absent_s = 0.0 if last.absent_s is None else last.absent_s + passed_s
+    had_break = last.was_presence_unknown or now - last.at > BREAK_S
+    watched_s = 0.0 if had_break else last.watched_s + now - last.at
+    return _GroupTimes(now, state, in_state_s, absent_s, watched_s, is_unknown)
 
 
 class RemoteClock:
@@ -93,16 +102,20 @@ class RemoteClock:
     """
 
     def __init__(self) -> None:
-        self._reported: float | None = None
-        self._moves = False
-        self._offset = math.inf
+        self._last_reported: float | None = None
+        self._has_changed = False
+        self._smallest_age_s = math.inf
 
     def age(self, reported: float | None, now: float) -> float | None:
         """Return the age of ``reported`` in seconds. ``now``: this machine's clock."""
         if reported is None:
             return None
-        self._moves = self._moves or self._reported not in (None, reported)
-        self._reported = reported
-        self._offset = min(self._offset, now - reported)
-        # Until the reported time has changed once, assume that both clocks agree.
-        return now - reported - (self._offset if self._moves else min(self._offset, 0.0))
+        if self._last_reported is not None and self._last_reported != reported:
+            self._has_changed = True
+        self._last_reported = reported
+        self._smallest_age_s = min(self._smallest_age_s, now - reported)
+        clock_offset_s = self._smallest_age_s
+        if not self._has_changed:
+            # The time may really be old. Assume that the clocks agree, unless it is in the future.
+            clock_offset_s = min(clock_offset_s, 0.0)
+        return now - reported - clock_offset_s

@@ -33,6 +33,7 @@ from orchestrator.services.event_log import log_node_events
 from workers.contract.health import Usage
 
 _TRIES = 20  # if the reconciler changes the same node at the same time
+MIN_ID_PREFIX = 12  # characters of a Ray id that name a node
 
 
 @dataclass(frozen=True)
@@ -67,17 +68,17 @@ class NodeService(ScopedService):
 
         Raises Unavailable if Ray does not respond and no node is stored.
         """
-        listed = self._listed()
+        ray_nodes = self._list_ray_nodes()
         now = self._clock.now()
         views = self.explain(
-            [record for record in self._records(listed) if _is_listed(record, now)],
-            stale=listed is None,
+            [record for record in self._read_records(ray_nodes) if _is_listed(record, now)],
+            stale=ray_nodes is None,
         )
-        return [_of_worker(view, worker) for view in views for worker in view.record.workers]
+        return [_narrow_to_worker(view, worker) for view in views for worker in view.record.workers]
 
     def node(self, ref: str) -> NodeView:
         """Return the node that ``ref`` names. Raises NotFoundError ``node_not_found``."""
-        return self._view(self._listed(), ref)
+        return self._build_view(self._list_ray_nodes(), ref)
 
     def stored(self) -> list[NodeView]:
         """Return all machines as the reconciler saw them last, without asking Ray."""
@@ -86,31 +87,29 @@ class NodeService(ScopedService):
     def stored_records(self) -> list[NodeRecord]:
         """Like ``stored``, without jobs and advice, which take most of the time."""
         now = self._clock.now()
-        return [record for record in self._records(None) if _is_listed(record, now)]
+        return [record for record in self._read_records(ray_nodes=None) if _is_listed(record, now)]
 
     def head(self) -> NodeRecord | None:
         """Return the saved record of Ray's head, even if lists of nodes leave it out."""
-        return next(
-            (
-                record
-                for record in self._store.records().values()
-                if record.seen.head and record.reachable
-            ),
-            None,
-        )
+        for record in self._store.records().values():
+            if record.seen.head and record.reachable:
+                return record
+        return None
 
     def stored_node(self, ref: str) -> NodeView:
         """Like ``node``, without asking Ray."""
-        return self._view(None, ref)
+        return self._build_view(ray_nodes=None, ref=ref)
 
     def explain(self, records: Sequence[NodeRecord], stale: bool = True) -> list[NodeView]:
         """Add each node's jobs and advice."""
         alarms = self._store.alarms()
-        by_id = self._store.jobs()
+        jobs_by_node_id = self._store.jobs()
         now = self._clock.now()
         views = []
         for record in records:
-            jobs = sorted({job for node_id in record.ids for job in by_id.get(node_id, ())})
+            jobs = sorted(
+                {job for node_id in record.ids for job in jobs_by_node_id.get(node_id, ())}
+            )
             views.append(
                 NodeView(record, jobs, explain_node(record, bool(jobs), alarms, now), stale)
             )
@@ -140,7 +139,7 @@ class NodeService(ScopedService):
     ) -> NodeView:
         """Cordon or drain a node. ``deadline_s``: in how many seconds the machine goes away."""
         deadline = None if deadline_s is None else self._clock.now() + deadline_s
-        view = self._change(
+        view = self._change_node(
             ref, lambda change, _: operator_requests.cordon_node(change, reason, wish, deadline)
         )
         if deadline_s is not None:
@@ -148,63 +147,68 @@ class NodeService(ScopedService):
         return view
 
     def uncordon(self, ref: str, reason: str, force: bool = False) -> NodeView:
-        return self._change(
+        return self._change_node(
             ref, lambda change, _: operator_requests.uncordon_node(change, reason, force)
         )
 
     def check(self, ref: str, reason: str) -> NodeView:
-        return self._change(
+        return self._change_node(
             ref, lambda change, busy: operator_requests.request_check(change, reason, busy)
         )
 
     def clear(self, ref: str, reason: str, condition: str | None = None) -> NodeView:
-        return self._change(
+        return self._change_node(
             ref, lambda change, _: operator_requests.request_clear(change, reason, condition)
         )
 
     def reset_breaker(self, reason: str) -> None:
         """Let KeepStep cordon nodes again. Does nothing unless the breaker has tripped."""
-        since = self._store.alarms().breaker_since
+        tripped_at = self._store.alarms().breaker_since
         now = self._clock.now()
-        if since is not None:
+        if tripped_at is not None:
             event = NodeEventRecord(
                 None, now, NodeReason.BREAKER_RESET, reason, self.principal.actor
             )
             self._save(
-                NodePlan(alarms={"breaker_since": None, "breaker_reset_at": since}, events=[event])
+                NodePlan(
+                    alarms={"breaker_since": None, "breaker_reset_at": tripped_at}, events=[event]
+                )
             )
             self._wake.set()
 
-    def _change(self, ref: str, verb: Callable[[NodeChange, bool], None]) -> NodeView:
-        """Apply a verb, which also learns whether jobs hold the node.
+    def _change_node(self, ref: str, apply_request: Callable[[NodeChange, bool], None]) -> NodeView:
+        """Apply an operator's request to a node, save it, and return the node's new view.
 
-        Raises NotFoundError, RefusedError.
+        ``apply_request`` gets the change to fill in, and whether jobs hold the node. Start over if
+        the node changes at the same time. Raises NotFoundError, RefusedError.
         """
-        listed = self._listed()
+        ray_nodes = self._list_ray_nodes()
         for _ in range(_TRIES):
             stored = self._store.records()
-            view = self.explain([_find(self._records(listed), ref)])[0]
+            record = _find_record(self._read_records(ray_nodes), ref)
+            (view,) = self.explain([record])
             # Start from the stored record: only the reconciler saves observations, with their
             # events.
             change = NodeChange(
                 stored.get(view.record.name, view.record), self._clock.now(), self.principal.actor
             )
-            change.former = find_former_records(stored, listed or ()).get(view.record.name, ())
+            change.former = find_former_records(stored, ray_nodes or ()).get(view.record.name, ())
             self.principal.audit(target=view.record.name)
-            verb(change, bool(view.jobs))
+            apply_request(change, bool(view.jobs))
             with suppress(VersionConflictError):
                 if change.changed:
                     self._save(NodePlan([change]))
-                view = self._view(listed, ref)
+                view = self._build_view(ray_nodes, ref)
                 self._wake.set()
                 return view
         raise Unavailable(f"node {ref!r} keeps changing, so the request was not saved")
 
     def _save(self, plan: NodePlan) -> None:
-        self._store.save(plan, None)
+        self._store.save(plan, fence=None)
         log_node_events(plan.all_events)
 
-    def _listed(self) -> Sequence[Node] | None:
+    def _list_ray_nodes(self) -> Sequence[Node] | None:
+        """Return the nodes that Ray lists, or None if it does not respond but some are stored."""
         try:
             return self._nodes.nodes()
         except Unavailable:
@@ -212,21 +216,24 @@ class NodeService(ScopedService):
                 raise
             return None
 
-    def _view(self, listed: Sequence[Node] | None, ref: str) -> NodeView:
-        view = self.explain([_find(self._records(listed), ref)], stale=listed is None)[0]
-        meant = [
-            worker
-            for worker in view.record.workers
-            if ref != view.record.name and worker.id.startswith(ref)
-        ]
-        return _of_worker(view, meant[0]) if meant else view
+    def _build_view(self, ray_nodes: Sequence[Node] | None, ref: str) -> NodeView:
+        """Return the machine that ``ref`` names, or its worker if ``ref`` is that worker's id."""
+        record = _find_record(self._read_records(ray_nodes), ref)
+        (view,) = self.explain([record], stale=ray_nodes is None)
+        if ref != record.name:
+            for worker in record.workers:
+                if worker.id.startswith(ref):
+                    return _narrow_to_worker(view, worker)
+        return view
 
-    def _records(self, listed: Sequence[Node] | None) -> list[NodeRecord]:
+    def _read_records(self, ray_nodes: Sequence[Node] | None) -> list[NodeRecord]:
+        """Return the stored records, sorted by name, and updated with ``ray_nodes`` if given."""
         records = self._store.records()
         now = self._clock.now()
-        if listed is not None:
+        if ray_nodes is not None:
             records = {
-                name: change.record for name, change in observe_nodes(records, listed, now).items()
+                name: change.record
+                for name, change in observe_nodes(records, ray_nodes, now).items()
             }
         return sorted(records.values(), key=lambda record: _natural_sort_key(record.name))
 
@@ -235,7 +242,7 @@ def _is_listed(record: NodeRecord, now: float) -> bool:
     return not record.seen.is_server and not is_forgotten(record, now)
 
 
-def _of_worker(view: NodeView, worker: Node) -> NodeView:
+def _narrow_to_worker(view: NodeView, worker: Node) -> NodeView:
     """Return the view with one worker's id, address and capacity.
 
     Health, cordons and jobs stay those of its machine.
@@ -252,23 +259,22 @@ def _natural_sort_key(name: str) -> str:
     return re.sub(r"\d+", lambda digits: digits[0].zfill(20), name)
 
 
-def _find(records: Sequence[NodeRecord], ref: str) -> NodeRecord:
-    found = [
-        record
-        for record in records
-        if ref == record.name or any(worker.id == ref for worker in record.workers)
-    ]
-    found = found or [
-        record
-        for record in records
-        if len(ref) >= 12 and any(node_id.startswith(ref) for node_id in record.ids)
-    ]
-    # Its name in release 0.2.
+def _find_record(records: Sequence[NodeRecord], ref: str) -> NodeRecord:
+    """Find a node by its name or Ray id, else by the start of an id, else by its address.
+
+    Raises NotFoundError ``node_not_found``.
+    """
+    for record in records:
+        if ref == record.name or any(worker.id == ref for worker in record.workers):
+            return record
+    if len(ref) >= MIN_ID_PREFIX:
+        for record in records:
+            if any(node_id.startswith(ref) for node_id in record.ids):
+                return record
+    # Release 0.2 named a node by its address.
     at_address = [record for record in records if record.is_worker and record.seen.address == ref]
-    if not found and len(at_address) == 1:
+    if len(at_address) == 1:
         return at_address[0]
-    if not found:
-        raise NotFoundError(
-            "node_not_found", f"no node has the id or name {ref!r}; `keepstep node list` lists them"
-        )
-    return found[0]
+    raise NotFoundError(
+        "node_not_found", f"no node has the id or name {ref!r}; `keepstep node list` lists them"
+    )

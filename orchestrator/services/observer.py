@@ -80,24 +80,31 @@ class ClusterObserver:
         follows another server.
         """
         jobs, attempts = self._store.open_jobs()
-        live = [
-            (a.job_id, a.number) for a in attempts.values() if a.state is not AttemptState.ENDED
+        live_keys = [
+            (attempt.job_id, attempt.number)
+            for attempt in attempts.values()
+            if attempt.state is not AttemptState.ENDED
         ]
-        views = self._views(live, fence)
-        silent = any(view.problem is not None for view in views.values())
-        # Ray does not respond: mark jobs now instead of waiting for more calls.
-        nodes = None if silent else self._seen_nodes()
-        views = {key: self._placed(view, attempts[key[0]], nodes) for key, view in views.items()}
+        views = self._observe_groups(live_keys, fence)
+        # If Ray does not respond, mark the jobs now instead of waiting for more calls.
+        is_ray_silent = any(view.problem is not None for view in views.values())
+        nodes = None if is_ray_silent else self._observe_nodes()
+        views = {
+            (job_id, number): self._classify_absence(view, attempts[job_id], nodes)
+            for (job_id, number), view in views.items()
+        }
         views |= self._find_last_reports(views, jobs, attempts)
         views = validate_views(views, jobs, attempts, self._folder_of, self._clock.now())
         views = self._stopwatch.time(views, attempts, fence)
-        orphaned_groups = (
-            frozenset[AttemptKey]()
-            if nodes is None
-            else self._orphaned_groups({job.id: job for job in jobs}, attempts)
-        )
-        sets = {one.id: one for one in self._store.sets.open()}
-        clocks = {one.id: one.set_state.run_s for one in sets.values() if one.set_state}
+        orphaned_groups = frozenset[AttemptKey]()
+        if nodes is not None:
+            orphaned_groups = self._find_orphaned_groups({job.id: job for job in jobs}, attempts)
+        sets = {job.id: job for job in self._store.sets.open()}
+        locked = self._secrets.locked([job for job in jobs if job.state is JobState.PENDING])
+        rules = self._rules
+        if jobs or sets:  # an idle server need not read the projects
+            sets_run_s = {job.id: job.set_state.run_s for job in sets.values() if job.set_state}
+            rules = replace(rules, projects=self._store.projects.all(), sets_run_s=sets_run_s)
         return ClusterView(
             tuple(jobs),
             attempts,
@@ -105,16 +112,17 @@ class ClusterObserver:
             nodes,
             removed=removed,
             removal_problems=problems or {},
-            locked=self._secrets.locked([job for job in jobs if job.state is JobState.PENDING]),
+            locked=locked,
             orphaned_groups=orphaned_groups,
-            rules=replace(self._rules, projects=self._store.projects.all(), sets_run_s=clocks)
-            if jobs or sets
-            else self._rules,
+            rules=rules,
             sets=sets,
             parents=self._store.sets.parents(jobs),
         )
 
-    def _views(self, keys: list[AttemptKey], fence: int | None) -> dict[AttemptKey, GroupView]:
+    def _observe_groups(
+        self, keys: list[AttemptKey], fence: int | None
+    ) -> dict[AttemptKey, GroupView]:
+        """Return a view of each group. If Ray does not respond, all are UNKNOWN."""
         try:
             views = self._groups.observe(keys, fence) if keys else {}
         except Unavailable as error:
@@ -129,55 +137,58 @@ class ClusterObserver:
             )
         return {key: views.get(key, GroupView(GroupPresence.UNKNOWN)) for key in keys}
 
-    def _placed(
+    def _classify_absence(
         self, view: GroupView, attempt: Attempt, nodes: tuple[Node, ...] | None
     ) -> GroupView:
-        """Add to an absent group whether a restarted Ray has forgotten it, and whether its ranks
-        may still run on disconnected nodes.
+        """Add to the view of an absent group what Ray has lost: the group, a node, or everything.
+
+        That decides whether its ranks may still run. ``nodes`` is None if Ray did not list them.
         """
         if view.presence is not GroupPresence.ABSENT:
             return view
         if nodes is None:
             return GroupView(GroupPresence.UNKNOWN)
-        placed = {place.node_id for place in attempt.nodes}
+        group_node_ids = {place.node_id for place in attempt.nodes}
         missing = AbsenceKind.GROUP
-        if placed.isdisjoint(node.id for node in nodes):
+        if group_node_ids.isdisjoint(node.id for node in nodes):  # a restarted Ray has new ids
             missing = AbsenceKind.RAY if self._ranks_may_outlive_ray else AbsenceKind.LOCAL_RAY
-        elif self._ranks_may_outlive_ray and not placed <= {
-            node.id for node in nodes if node.state is not NodeState.UNREACHABLE
-        }:
-            missing = AbsenceKind.NODE
+        elif self._ranks_may_outlive_ray:
+            reachable_ids = {node.id for node in nodes if node.state is not NodeState.UNREACHABLE}
+            if not group_node_ids <= reachable_ids:
+                missing = AbsenceKind.NODE
         return replace(view, absence=GroupAbsence(missing))
 
     def _find_last_reports(
         self, views: dict[AttemptKey, GroupView], jobs: Sequence[Job], attempts: dict[str, Attempt]
     ) -> dict[AttemptKey, GroupView]:
-        """Return views of the groups that ended before their cluster did, as if their coordinators
-        still answered.
+        """Return views of the groups that ended before their Ray cluster did.
+
+        Such a group has left its last report in storage. The view shows that report as if the
+        coordinator still answered.
         """
-        gone = {
+        ids_without_ray = {
             job_id
             for (job_id, _), view in views.items()
             if view.absence and view.absence.missing is AbsenceKind.RAY
         }
-        unheard = (
+        jobs_without_result = (
             job
             for job in jobs
-            if job.id in gone and attempts[job.id].state is not AttemptState.REMOVING
+            if job.id in ids_without_ray and attempts[job.id].state is not AttemptState.REMOVING
         )
         reports = self._last_reports.find(
-            {(job.id, job.attempt): self._folder_of(job) for job in unheard}
+            {(job.id, job.attempt): self._folder_of(job) for job in jobs_without_result}
         )
         return {key: GroupView(GroupPresence.PRESENT, report) for key, report in reports.items()}
 
-    def _seen_nodes(self) -> tuple[Node, ...] | None:
+    def _observe_nodes(self) -> tuple[Node, ...] | None:
         try:
             return self._nodes.nodes()
         except Unavailable as error:
             _log.warning("cannot observe nodes: %s", error)
             return None
 
-    def _orphaned_groups(
+    def _find_orphaned_groups(
         self, jobs: dict[str, Job], attempts: dict[str, Attempt]
     ) -> frozenset[AttemptKey]:
         """Return groups that should not exist: their attempt has ended or is not in the database.
@@ -188,14 +199,18 @@ class ClusterObserver:
             existing = self._groups.existing()
         except Unavailable:
             return frozenset()
-        return frozenset(key for key in existing if self._is_stray(key, jobs, attempts))
+        return frozenset(key for key in existing if self._is_orphaned(key, jobs, attempts))
 
-    def _is_stray(
+    def _is_orphaned(
         self, key: AttemptKey, jobs: dict[str, Job], attempts: dict[str, Attempt]
     ) -> bool:
+        """Return whether a group's attempt has ended, or is not in the database at all.
+
+        ``jobs`` and their newest ``attempts`` are the open ones, as read at the start of the pass.
+        """
         job_id, number = key
         job = jobs.get(job_id)
-        # May be newer than ``jobs``; an attempt is saved before its group is made.
+        # The group may be newer than ``jobs``. Its attempt was saved first, so read the job again.
         if job is None or number > job.attempt:
             try:
                 job = self._store.job(job_id)
@@ -211,16 +226,17 @@ class ClusterObserver:
                 return True
             if job_id not in jobs:
                 return job.state.final
+        if number < job.attempt:  # a newer attempt has replaced it
+            return True
         newest = attempts.get(job_id)
-        return number < job.attempt or (
-            newest is not None and number == newest.number and newest.state is AttemptState.ENDED
-        )
+        return newest is not None and number == newest.number and newest.state is AttemptState.ENDED
 
 
 class LastReports:
     """Finds the last reports of groups that ended during a shutdown.
 
-    Reads in threads, because the control loop must not wait for storage."""
+    Reads in threads, because the control loop must not wait for storage.
+    """
 
     def __init__(self) -> None:
         self._calls = BoundedExecutor(8)
@@ -231,6 +247,7 @@ class LastReports:
 
         ``folders``: the URL of each group's job. The reports still need validation.
         """
+        # Keep the reads that are still wanted, and start the missing and the failed ones again.
         reads = {
             key: read
             for key, read in self._reads.items()

@@ -23,19 +23,16 @@ REMEDY = (
 
 def masking_warnings(values: Mapping[str, str]) -> list[str]:
     """Return a warning if some of these secrets are too short to be masked."""
-    short = ", ".join(
+    short_names = ", ".join(
         sorted(name for name, value in values.items() if len(value.encode()) < MIN_BYTES)
     )
-    return (
-        [
-            (
-                f"secrets: logs and messages can show {short}, "
-                f"because masking needs {MIN_BYTES} bytes; use longer values"
-            )
-        ]
-        if short
-        else []
+    if not short_names:
+        return []
+    warning = (
+        f"secrets: logs and messages can show {short_names}, "
+        f"because masking needs {MIN_BYTES} bytes; use longer values"
     )
+    return [warning]
 
 
 class JobSecrets:
@@ -74,10 +71,9 @@ class JobSecrets:
         return Secrets(values)
 
     def merge(self, parent: Job, names: Iterable[str], new: Mapping[str, str]) -> str | None:
-        """Return the encrypted secrets after a change: ``new`` values, and those of ``parent`` for
-        the other ``names``.
+        """Return the encrypted secrets after a change, or None if there are none.
 
-        Raises Locked,
+        They are the ``new`` values, and those of ``parent`` for the other ``names``. Raises Locked,
         Unavailable.
         """
         if not new and set(names) == set(parent.spec.secrets):
@@ -88,28 +84,29 @@ class JobSecrets:
 
     def same(self, job_id: str, sealed: str | None) -> bool:
         """Return whether the job has the same secrets as ``sealed``. Raises Locked."""
-        own = self._store.sealed(job_id)
-        return own == sealed or (
-            own is not None
-            and sealed is not None
-            and self._vault.open(own) == self._vault.open(sealed)
-        )
+        stored = self._store.sealed(job_id)
+        if stored == sealed:
+            return True
+        if stored is None or sealed is None:
+            return False
+        # Encrypting the same values twice gives different texts.
+        return self._vault.open(stored) == self._vault.open(sealed)
 
     def locked(self, jobs: Iterable[Job]) -> dict[str, str]:
         """Return the jobs whose secrets cannot be decrypted, each with the reason.
 
         Tries each job only once.
         """
-        before = self._problems  # another thread may replace it
+        cached = self._problems  # another thread may replace it
         waiting = {(job.id, job.turn.revision): job for job in jobs if job.spec.secrets}
         problems = {
-            key: before[key] if key in before else self._problem(job)
+            key: cached[key] if key in cached else self._explain_lock(job)
             for key, job in waiting.items()
         }
         self._problems = problems
         return {job_id: problem for (job_id, _), problem in problems.items() if problem is not None}
 
-    def _problem(self, job: Job) -> str | None:
+    def _explain_lock(self, job: Job) -> str | None:
         try:
             self.of(job.id, job.spec.secrets)
         except Locked as error:

@@ -13,7 +13,7 @@ from keepstep.protocol import messages
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.notes import NOTE_REASONS, read_notes
 from keepstep.protocol.report import RankPhase
-from keepstep.protocol.status_page import _AT_METRICS, _AT_RING, _AT_TIMES, StatusPage
+from keepstep.protocol.status_page import _AT_METRICS_SEQUENCE, _AT_RING, _AT_TIMES, StatusPage
 from keepstep.rank.reporting.errors import read_error
 from tests.fuzz.mutations import input_counts, mutate_bytes, mutate_json, seeded
 from tests.workers import make
@@ -50,11 +50,11 @@ def test_status_pages(tmp_path: Path, count: int) -> None:
     group, order, ranks = make.group(CoordinatorState.TRAINING), make.order(), [make.rank(0, pid=None), make.rank(1)]
     for seed in range(count):
         with seeded(seed) as rng, open(path, "r+b", buffering=0) as file:
-            start = rng.choice([0, _AT_RING, _AT_TIMES + 128, _AT_METRICS])  # most of a page is empty
+            start = rng.choice([0, _AT_RING, _AT_TIMES + 128, _AT_METRICS_SEQUENCE])  # most of a page is empty
             piece = mutate_bytes(honest[start : start + 160], rng)
             if rng.random() < 0.3:
                 text = mutate_json(METRICS, rng)
-                start, piece = _AT_METRICS + 8, len(text).to_bytes(8, "little") + text
+                start, piece = _AT_METRICS_SEQUENCE + 8, len(text).to_bytes(8, "little") + text
             file.write((honest[:start] + piece + honest[start + len(piece) :])[: len(honest)])
             rank = WatchedRank(ranks[0], order, StepTimeWindow(), tmp_path, [])
             rank.read_status_page()

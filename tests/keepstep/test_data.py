@@ -83,7 +83,7 @@ def test_arrays_tensors_and_tuples() -> None:
 
 def test_prefetched_batches_do_not_count() -> None:
     data = Batches(20, 5, seed=1, rank=0, world_size=1)
-    data._counts_steps = True  # as after dataset()
+    data._advances_per_step = True  # as after dataset()
     ahead = list(data)
     assert data.state_dict()["sample"] == 0
     data.step_finished()

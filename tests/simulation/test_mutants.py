@@ -70,7 +70,7 @@ def the_database_takes_an_old_fence(patch: pytest.MonkeyPatch) -> None:
 
 
 def a_lost_node_is_replaced_at_once(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(lost_nodes, "_is_over", lambda *_: True)
+    patch.setattr(lost_nodes, "_have_ranks_ended", lambda *_, **__: True)
 
 
 def every_job_may_shrink(patch: pytest.MonkeyPatch) -> None:

@@ -80,16 +80,19 @@ from workers.policy.model.checkpoint_actions import (
 from workers.policy.model.saved_group import FollowResponse, SavedGroup, StateStamp
 from workers.system.background import BackgroundTasks, run_in_thread
 
-# Short orders that change the status of all nodes at once.
-REPORTING = (StopRanks, LaunchRanks, AllowRestore, AdoptActiveNodes)
+# Short orders that change the status of all nodes at once. Their answer already carries the new
+# status, so a waiting ``poll`` need not send it again.
+ORDERS_THAT_REPLACE_POLL = (StopRanks, LaunchRanks, AllowRestore, AdoptActiveNodes)
 
 _Handler = TypeVar("_Handler", bound=Callable[..., Awaitable[Any]])
-_HANDLERS: dict[type[AgentOrder[Any]], str] = {}
+_HANDLER_NAMES: dict[type[AgentOrder[Any]], str] = {}
 
 
 def _handles(order: type[AgentOrder[Any]]) -> Callable[[_Handler], _Handler]:
+    """Mark a method of ``Agent`` as the one that ``apply`` calls for this type of order."""
+
     def register(method: _Handler) -> _Handler:
-        _HANDLERS[order] = method.__name__
+        _HANDLER_NAMES[order] = method.__name__
         return method
 
     return register
@@ -135,7 +138,10 @@ class Agent:
     # calls of the coordinator
 
     async def follow(self, term: int) -> FollowResponse:
-        """Accept a new coordinator. Term 0 only asks."""
+        """Accept the coordinator of ``term`` as the leader, and return the state that we keep.
+
+        A lower term than the current one, such as 0, only asks and replaces no leader.
+        """
         previous_term = self.leader.term
         self.leader.accept(max(term, previous_term))
         await self._generations.survey_earlier_snapshots()
@@ -154,17 +160,18 @@ class Agent:
     async def apply(
         self, term: int, order: AgentOrder[ResponseT], state: SavedGroup | StateStamp | None = None
     ) -> ResponseT:
-        """Carry out an order.
+        """Carry out an order, and return its answer.
 
-        ``state``: the coordinator's, from which the order follows. Raises StaleLeader.
+        ``state`` is the coordinator's state that led to the order, or only its stamp. We keep it
+        for the next coordinator. Raises StaleLeader if a newer coordinator has taken over.
         """
         self.leader.accept(term)
         if state is not None:
             self.parts.keeper.update(state)
             self._wake_supervisor.set()
-        handler = getattr(self, _HANDLERS[type(order)])
+        handler = getattr(self, _HANDLER_NAMES[type(order)])
         work = handler(order)
-        if isinstance(order, REPORTING):
+        if isinstance(order, ORDERS_THAT_REPLACE_POLL):
             work = self._changes.answer_instead_of_poll(work)
         answer: ResponseT = await work
         return answer
@@ -173,7 +180,7 @@ class Agent:
 
     @_handles(KeepState)
     async def keep(self, order: KeepState) -> None:
-        """Do nothing: ``apply`` has kept the state."""
+        """Do nothing. This order only carries a state, which ``apply`` has already kept."""
 
     @_handles(OpenRendezvous)
     async def open_rendezvous(self, order: OpenRendezvous) -> tuple[str, int, bool, str]:
@@ -185,10 +192,12 @@ class Agent:
 
     @_handles(ReservePorts)
     async def reserve_ports(self, order: ReservePorts) -> list[str]:
+        """Reserve a port for each rank of this node, and return them as ``host:port``."""
         address = self.parts.network.address
         count = self.context.spec.resources.processes_per_node
         ports = self.ranks.peer_ports.reserve(order.generation, address, count)
-        host = f"[{address}]" if ":" in address else address
+        is_ipv6 = ":" in address
+        host = f"[{address}]" if is_ipv6 else address
         return [f"{host}:{port}" for port in ports]
 
     @_handles(LaunchRanks)
@@ -229,6 +238,7 @@ class Agent:
     @_handles(TakeStacks)
     async def take_stacks(self, order: TakeStacks) -> AgentStatus:
         """Take Python stacks of all ranks on this node. They appear in ``stacks`` of the status."""
+        # Ranks run inside such a storage, so an outage of it could explain why they hang.
         if self.context.storage.is_local:
             self.context.storage.reading.start(for_verdict=True)
         await self.ranks.evidence.gather(order.asked_at, self.ranks.pids(), self.context.shm)
@@ -308,8 +318,10 @@ class Agent:
 
     @_handles(UnpinSnapshots)
     async def unpin(self, order: UnpinSnapshots) -> None:
+        """Let the ranks overwrite their snapshots of these steps again."""
         for step in order.steps:
             unpin_snapshots(self.context.shm, self.context.training_ranks, step)
+        # Once all ranks train, the copies and parity from before a change of nodes can go too.
         if self.ranks.living and self.ranks.all_training:
             await asyncio.to_thread(self.snapshots.drop_reassigned_state)
 
@@ -324,20 +336,28 @@ class Agent:
 
     @_handles(ReadArrayDigests)
     async def read_array_digests(self, order: ReadArrayDigests) -> dict[int, ArrayDigests]:
+        """Return the digests of the arrays at ``order.step``, for those ranks that train here.
+
+        If a rank has left none, use those that the last survey sampled from its snapshot.
+        """
         ranks = set(order.ranks) & set(self.context.training_ranks)
         sampled = self.snapshots.survey.samples.arrays
-        by_rank = {}
+        digests_by_rank = {}
         for rank in ranks:
             arrays = read_array_digests(self.context.shm, rank, order.step)
             if not arrays:
                 arrays = sampled.get((rank, order.step), {})
-            by_rank[rank] = {self.context.mask.text(path): value for path, value in arrays.items()}
-        return by_rank
+            digests_by_rank[rank] = {
+                self.context.mask.text(path): value for path, value in arrays.items()
+            }
+        return digests_by_rank
 
     @_handles(InjectFault)
     async def drill(self, order: InjectFault) -> tuple[str, AgentStatus]:
+        """Inject a fault into a rank or this agent. Return what was done, and the status."""
         if order.fault == "agent":
             self.ranks.mark_agent_drill(order.fault)
+            # Wait a moment, so that the answer can leave first.
             asyncio.get_running_loop().call_later(0.05, os.kill, os.getpid(), signal.SIGKILL)
             agent = f"the agent of node {self.context.index} (process {os.getpid()})"
             return f"{agent} kills itself with SIGKILL", self.status()
@@ -355,6 +375,7 @@ class Agent:
 
     @_handles(OpenExec)
     async def open_exec(self, order: OpenExec) -> str:
+        """Accept a command of ``keepstep exec``, and return it as text. Raises ValueError."""
         if self.parts.setup.problem:  # this process may still be root
             raise ValueError(f"the job cannot run on this node: {self.parts.setup.problem}")
         if os.geteuid() == 0 and not order.exec.by_admin:
@@ -380,6 +401,7 @@ class Agent:
 
     @_handles(CloseAgent)
     async def close(self, order: CloseAgent) -> list[int]:
+        """End the job's processes on this node. Return the pids that did not end."""
         return await self.parts.close(order.keep_snapshots)
 
     async def leave(self) -> None:

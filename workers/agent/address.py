@@ -23,11 +23,11 @@ class _AddressCache:
 
     def __init__(self) -> None:
         self.newest: tuple[float, dict[str, str]] = (-math.inf, {})
-        self._asking = threading.Lock()
+        self._lock = threading.Lock()
 
     def since(self, at: float) -> dict[str, str]:
         """Return the addresses by node id, from a listing that is no older than ``at``."""
-        with self._asking:
+        with self._lock:
             asked_at, addresses = self.newest
             if asked_at < at:
                 asked_at = time.monotonic()
@@ -46,7 +46,9 @@ def find_node_address(node_id: str, age_s: float = 0.0) -> str:
     Raises NodeGone.
     """
     now = time.monotonic()
-    address = _listing.since(now - age_s).get(node_id) or _listing.since(now).get(node_id)
+    address = _listing.since(now - age_s).get(node_id)
+    if not address:  # the node may have joined after the cached listing
+        address = _listing.since(now).get(node_id)
     if address is None:
         raise NodeGone(f"node {short_id(node_id)} has left the cluster")
     return address

@@ -22,7 +22,8 @@ from workers.policy.model.saved_group import SavedGroup, StateStamp
 class CoordinatorBackup:
     """What a node keeps for the next coordinator, and for its own next agent.
 
-    ``stamp``: of the newest state that this node has heard of.
+    ``state``: the newest whole state that this node has received.
+    ``stamp``: the stamp of the newest state that it has heard of, which may be newer than that.
     ``nodes``: the active nodes that its agent has adopted.
     """
 
@@ -31,24 +32,28 @@ class CoordinatorBackup:
     nodes: tuple[NodePlace, ...] = ()
 
     def after(self, state: SavedGroup | StateStamp) -> CoordinatorBackup:
-        """Return what is kept once ``state`` has arrived: this object, if nothing changes."""
+        """Return the backup after a state, or only its stamp, has arrived.
+
+        If it is not newer than what we have, return this very object.
+        """
         if not isinstance(state, SavedGroup):
             return replace(self, stamp=state) if state > self.stamp else self
-        newer = self.state is None or state.stamp > self.state.stamp
-        return replace(self, state=state, stamp=max(state.stamp, self.stamp)) if newer else self
+        if self.state is None or state.stamp > self.state.stamp:
+            return replace(self, state=state, stamp=max(state.stamp, self.stamp))
+        return self
 
 
-_KEPT = TypeAdapter(CoordinatorBackup)
+_BACKUP_CODEC = TypeAdapter(CoordinatorBackup)
 
 
 class StateKeeper:
     """Holds the state in memory, and in a file in case coordinator and agent die together."""
 
     def __init__(self, shm: Path, key: bytes = b"") -> None:
-        self._key = key
+        self._signing_key = key
         self._file = NodeFiles(shm).coordinator_state()
         self.kept = self._read()
-        self._written = self.kept
+        self._last_written = self.kept
 
     def update(self, state: SavedGroup | StateStamp) -> None:
         self.kept = self.kept.after(state)
@@ -58,12 +63,12 @@ class StateKeeper:
 
     def forget_file(self) -> None:
         """Count the file as ``behind``, because it may have been removed."""
-        self._written = CoordinatorBackup()
+        self._last_written = CoordinatorBackup()
 
     @property
     def behind(self) -> bool:
         """Return whether the file lacks the newest state."""
-        return self.kept is not self._written
+        return self.kept is not self._last_written
 
     def write(self) -> None:
         """Write the newest state to the file.
@@ -71,20 +76,21 @@ class StateKeeper:
         Raises OSError, and does not try again with the same state.
         """
         kept = self.kept
-        self._written = kept
-        data = _KEPT.dump_json(kept)
-        write_atomically(self._file, self._signature(data) + data)
+        self._last_written = kept
+        data = _BACKUP_CODEC.dump_json(kept)
+        write_atomically(self._file, self._sign(data) + data)
 
     def _read(self) -> CoordinatorBackup:
+        """Return the backup in the file, or an empty one if that is missing, damaged or forged."""
         try:
             signed = self._file.read_bytes()
-            signature_size = len(self._signature(b""))
+            signature_size = len(self._sign(b""))
             data = signed[signature_size:]
-            if not hmac.compare_digest(signed[:signature_size], self._signature(data)):
+            if not hmac.compare_digest(signed[:signature_size], self._sign(data)):
                 return CoordinatorBackup()
-            return _KEPT.validate_json(data)
+            return _BACKUP_CODEC.validate_json(data)
         except (OSError, ValidationError):
             return CoordinatorBackup()
 
-    def _signature(self, data: bytes) -> bytes:
-        return hmac.digest(self._key, data, "sha256") if self._key else b""
+    def _sign(self, data: bytes) -> bytes:
+        return hmac.digest(self._signing_key, data, "sha256") if self._signing_key else b""

@@ -49,12 +49,12 @@ from workers.system.processes import SHM, make_folders, node_mark, remove_folder
 from workers.system.unix_users import user_folder
 
 FULL_PERCENT = 92.0  # Ray's memory monitor kills processes from 95 on
-# Times the job's memory, as the limit with a Unix user: two steps, and a margin.
-MEMORY_FACTOR = 2.5
+# With a Unix user, the holder may use this many times the job's memory: two steps, and a margin.
+MEMORY_LIMIT_FACTOR = 2.5
 MEMORY_POLL_S = 1.0
-# In place of the active nodes' hash, so that the coordinator sends ``AdoptActiveNodes`` before it
-# counts on the copies.
-UNSORTED = 0
+# We report this in place of the active nodes' hash, so that the coordinator sends
+# ``AdoptActiveNodes`` before it counts on the copies.
+NO_ACTIVE_NODES_HASH = 0
 
 
 class CopyHolder:
@@ -68,62 +68,67 @@ class CopyHolder:
         self.version = 1
         self.leader = LeaderTracker(place.node_id)
         self._mark = node_mark(spec.key, place.index, owner)
-        resources = replace(spec.resources, memory_gb=MEMORY_FACTOR * spec.resources.memory_gb)
+        resources = replace(
+            spec.resources, memory_gb=MEMORY_LIMIT_FACTOR * spec.resources.memory_gb
+        )
         isolation = isolate_process(replace(spec, resources=resources), self._mark)
         self._count_free_bytes = partial(free_bytes, skip_own_cgroup=bool(isolation.cgroups))
         self._problem = isolation.problem
         self.shm = user_folder(SHM) / self._mark
         self.keeper = StateKeeper(self.shm, isolation.key)
-        self._change = asyncio.Event()
-        self._order = asyncio.Lock()
+        self._wake_poll = asyncio.Event()
+        self._seal_lock = asyncio.Lock()
         self._adoption: AdoptActiveNodes | None = None
         self._survey = SnapshotSurvey(self.shm, ranks=(), world_size=spec.world_size, generation=-1)
         self._shares = self._make_share_writer()
-        changed = partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
+        notify_from_thread = partial(asyncio.get_running_loop().call_soon_threadsafe, self._changed)
         self.store = CopyStore(
             self.shm,
             partial(make_folders, self._mark),
-            changed,
+            notify_from_thread,
             spec.resources.memory_gb * 2**30,
         )
         self.port = PeerServer(address, SnapshotInbox().receive)
-        self._lifeline = LifelineWatch(self.port, changed)
+        self._lifeline = LifelineWatch(self.port, notify_from_thread)
         if self._problem is None:
             self.store.serve(self.port)
             serve_snapshots(self.port, MemorySource(self.shm))
             serve_sketches(self.port, self.shm)
         self._closed = asyncio.Event()
-        works = (
+        loops = (
             self.port.serve(),
             self._watch_memory(),
             self._serve_jobs(),
             self._exit_without_leader(),
         )
-        self._tasks = [asyncio.create_task(work) for work in works]
+        self._tasks = [asyncio.create_task(loop) for loop in loops]
 
     async def follow(self, term: int) -> FollowResponse:
+        """Accept the coordinator of ``term`` as the leader, and return the state that we keep."""
         previous_term = self.leader.term
         self.leader.accept(max(term, previous_term))
         state = self.keeper.kept.state
-        # Another node may be fetching from our predecessor.
+        # Another node may be fetching the copies that an earlier holder left here, so keep them.
         if state and state.group.membership.needs_copy:
-            async with self._order:
+            async with self._seal_lock:
                 await self._seal()
         return FollowResponse(
             self.status(), previous_term, self.keeper.kept.state, self.keeper.kept.stamp
         )
 
     async def poll(self, term: int, version: int, heartbeat_s: float) -> AgentStatus:
+        """Return the status at the next change after ``version``, or after ``heartbeat_s``."""
         self.leader.accept(term)
         if self.version <= version:
-            self._change.clear()
+            self._wake_poll.clear()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._change.wait(), heartbeat_s)
+                await asyncio.wait_for(self._wake_poll.wait(), heartbeat_s)
         return self.status()
 
     async def apply(
         self, term: int, order: AgentOrder[Any], state: SavedGroup | StateStamp | None = None
     ) -> Any:
+        """Keep the coordinator's state, and carry out the order if it concerns a copy holder."""
         self.leader.accept(term)
         if state is not None:
             self.keeper.update(state)
@@ -141,6 +146,8 @@ class CopyHolder:
         return None
 
     def status(self) -> AgentStatus:
+        """Return the status of a node without ranks: the copies that it holds, and its problems."""
+        # After a cleaning, the folder may be another user's, whose files we must not trust.
         steps = self.store.list_steps() if is_own_folder(self.shm.parent) else []
         return AgentStatus(
             index=self.index,
@@ -160,7 +167,7 @@ class CopyHolder:
             sketches=self._survey.sketches,
             replica_samples=self._survey.samples.digests,
             saving=self._shares.progress,
-            lineup=self.spec.active_nodes_hash if self._adoption else UNSORTED,
+            lineup=self.spec.active_nodes_hash if self._adoption else NO_ACTIVE_NODES_HASH,
             inbox=self.port.address,
             copy=CopyStatus(
                 max(steps, default=0),
@@ -171,19 +178,21 @@ class CopyHolder:
 
     def _changed(self) -> None:
         self.version += 1
-        self._change.set()
+        self._wake_poll.set()
 
     def _make_share_writer(self) -> ShareWriter:
         check_mount = partial(require_mounted, self.spec.storage_url, is_claimed=True)
         return ShareWriter(self.spec, self.index, self.shm, check_mount)
 
     async def _seal(self) -> None:
+        """Stop taking new steps and list the copies, unless ``_adopt`` has already done so."""
         if self._adoption is None:
             await asyncio.to_thread(self.store.seal)
             await self._survey.take(generation=-1, saving=None, received=())
 
     async def _adopt(self, order: AdoptActiveNodes) -> AgentStatus:
-        async with self._order:
+        """Stop taking new steps, and learn from the newest order which nodes are active now."""
+        async with self._seal_lock:
             await self._seal()
             if self._adoption is None or order.stamp > self._adoption.stamp:
                 self._adoption = order
@@ -227,6 +236,10 @@ class CopyHolder:
             self._changed()
 
     async def _answer_job(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Give up the copies if a job on this machine needs more bytes than are free.
+
+        The job waits until we close the connection.
+        """
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
             async with asyncio.timeout(2 * WAIT_S):
                 (wanted_bytes,) = REQUEST.unpack(await reader.readexactly(REQUEST.size))

@@ -47,13 +47,15 @@ class GenerationController:
         self._lock = asyncio.Lock()  # serializes launch, stop and changes of the snapshots
         self._serves_store = FRAMEWORKS[parts.context.spec.framework].rendezvous_store
         self._log_retention = RetentionSchedule()
-        self._hosts: tuple[str, ...] = ()  # of the newest launch
+        self._trusted_hosts: tuple[str, ...] = ()  # of the newest launch
         self._adoption = AdoptActiveNodes((0, 0), (), ())  # the newest such order
         # The newest generation with a stop order. It must never start again.
         self.fenced = parts.context.spec.first_generation - 1
-        self.stuck_pids: list[int] = []  # that the last stop could not end
-        self.severed_link: BrokenLink | None = None  # for which we ended this generation
-        self.missing_files: tuple[str, ...] | None = None  # of ``success.files``, once checked
+        self.stuck_pids: list[int] = []  # processes that the last stop could not end
+        # The broken link to a neighbor that made us end this generation.
+        self.severed_link: BrokenLink | None = None
+        # The files of ``success.files`` that the ranks did not write. None until we have checked.
+        self.missing_files: tuple[str, ...] | None = None
 
     @property
     def is_stopped(self) -> bool:
@@ -77,11 +79,12 @@ class GenerationController:
     async def stop(self, generation: int) -> None:
         """End all ranks up to ``generation``, and list the snapshots that they left."""
         storage = self._context.storage
+        # The restart needs the shared disk, so begin to probe it now, once for each generation.
         if storage.is_local and generation > self.fenced:
             storage.reading.start()
         async with self._lock:
             self.fenced = max(self.fenced, generation)
-            if self._ranks.generation > generation:
+            if self._ranks.generation > generation:  # a later launch has overtaken this order
                 return
             if self.is_stopped:
                 self._parts.files.stopped(generation)  # an earlier agent may have left files
@@ -137,6 +140,7 @@ class GenerationController:
             context.notify_change()
 
     async def drop_stale_snapshots(self, order: DropSnapshots) -> None:
+        """Remove the snapshots of the generation ``order.stale`` that its successor has undone."""
         inheritance = self._snapshots.inheritance
         async with self._lock:
             is_stale = inheritance.lineage and inheritance.lineage.generation == order.stale
@@ -161,8 +165,11 @@ class GenerationController:
         return network.address, port, False, ""
 
     async def prepare_files(self, order: PrepareFiles) -> tuple[str, ...] | None:
-        """Get the script's files ready. Return its arguments to resume; None: call again."""
-        if not await self._reaches_files():
+        """Get the script's files ready, and return the arguments with which it resumes.
+
+        Return None if the node is not ready, so that the coordinator calls again.
+        """
+        if not await self._can_reach_files():
             return None
         is_outdated = order.generation <= self.fenced or order.generation < self._ranks.generation
         if is_outdated or not self._launcher.ready:
@@ -171,7 +178,7 @@ class GenerationController:
             return ()  # without a shared disk, no other node needs to wait
         return await self._parts.files.prepare(order, LAUNCH_WAIT_S)
 
-    async def _reaches_files(self) -> bool:
+    async def _can_reach_files(self) -> bool:
         if self._ranks.reports():  # a node that has run the job can restart without an object store
             return await self._parts.setup.reaches_working_dir()
         return await self._context.storage.reading.passes()
@@ -194,7 +201,7 @@ class GenerationController:
 
     async def _wait_for_resources(self, order: LaunchOrder) -> bool:
         """Return whether this node has the job's files, kernels and GPUs."""
-        if not await self._reaches_files():
+        if not await self._can_reach_files():
             return False
         if not self._may_launch(order):  # a stop may have come meanwhile
             return False
@@ -214,8 +221,8 @@ class GenerationController:
             raise RuntimeError(
                 f"generation {order.generation} cannot start before {previous} is stopped"
             )
-        self._hosts = order.hosts or self._hosts
-        self._parts.network.trust_hosts(self._hosts)
+        self._trusted_hosts = order.hosts or self._trusted_hosts
+        self._parts.network.trust_hosts(self._trusted_hosts)
         self._snapshots.prepare_launch(order)
         self._parts.network.links.connect(order.neighbors)
         self.missing_files = None
@@ -228,6 +235,7 @@ class GenerationController:
         self._ranks.launch(order, staged)
 
         self._remove_old_logs(order.generation)
+        # The node of rank 0 serves the rendezvous store.
         if has_rank_zero and self._serves_store:
             loop = asyncio.get_running_loop()
             loop.call_later(NEXT_STORE_DELAY_S, self._open_next_store, order.generation + 1)
@@ -249,11 +257,13 @@ class GenerationController:
     # restore
 
     def fetch_state(self, order: FetchParts) -> None:
+        """Begin to verify and fetch the state that the launched ranks wait for."""
         launch = self._ranks.order
         if launch is not None and self.is_current(order.generation):
             self._snapshots.fetch.start(launch.restore, order.fetches)
 
     def allow_restore(self, generation: int) -> None:
+        """Let the ranks of ``generation`` read their state, if they are waiting for it."""
         launch = self._ranks.order
         ranks_wait = self._snapshots.fetch.status is not None
         if launch is not None and self.is_current(generation) and ranks_wait:

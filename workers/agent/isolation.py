@@ -40,8 +40,8 @@ from workers.system.unix_users import (
 )
 
 STORAGE_PAUSES_S = (1.0, 4.0)  # between tries; as patient as an agent without a Unix user
-# The last one: a container lacks the uid.
-REFUSALS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL)
+# These errors mean a wrong setup, not an outage. EINVAL comes from a container that lacks the uid.
+SETUP_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.EINVAL)
 
 
 @dataclass(frozen=True)
@@ -63,9 +63,9 @@ class IsolationResult:
 
 
 def isolate_process(spec: GroupSpec, mark: str | None = None) -> IsolationResult:
-    """Become the job's Unix user, if it has one.
+    """Become the job's Unix user, if it has one. If that fails, give up root anyway.
 
-    ``mark``: of the agent's node; None for a coordinator.
+    ``mark`` is an agent's ``node_mark``. A coordinator has none.
     """
     user = spec.unix_user
     if user is None or (user.optional and os.geteuid() != 0):
@@ -77,8 +77,9 @@ def isolate_process(spec: GroupSpec, mark: str | None = None) -> IsolationResult
         problem = f"the job's project runs as a Unix user, but {error}"
     except OSError as error:
         problem = f"cannot run as the Unix user {user.name}: {error}"
-        # A wrong setup already shows in the coordinator of a new job.
-        is_transient = error.errno not in REFUSALS or mark is not None or spec.first_generation > 0
+        # A wrong setup already shows in the coordinator of a new job, so later errors may pass.
+        is_new_coordinator = mark is None and spec.first_generation <= 0
+        is_transient = not (is_new_coordinator and error.errno in SETUP_ERRNOS)
         if os.geteuid() == 0:
             problem += (
                 ". Root must be able to write in the storage. "
@@ -91,9 +92,10 @@ def isolate_process(spec: GroupSpec, mark: str | None = None) -> IsolationResult
 
 
 def _keep_user(mark: str | None) -> IsolationResult:
-    """Make the node's folders before the agent reads a state there.
+    """Stay the current user, and make the node's folders before the agent reads a state there.
 
-    Another user could have planted one.
+    Another user could have planted a state. If we cannot make the folders, a random signing key
+    makes any state there invalid.
     """
     try:
         if mark:
@@ -114,15 +116,15 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
             f"{user.name} could intercept Ray's token, and so run programs as root; "
             f"ask an admin to {TURN_ON_TLS}"
         )
-    roots_cache = cache.cache_root()
+    cache_of_root = cache.cache_root()
     with contextlib.suppress(OSError):  # most jobs need no cache
         # Or a job could come first, and own the folder above all caches.
-        roots_cache.parent.mkdir(parents=True, exist_ok=True)
+        cache_of_root.parent.mkdir(parents=True, exist_ok=True)
     home = None
-    if user.uid is None:
+    if user.uid is None:  # the account exists on the machine
         account = find_user(user.name)
     else:
-        home = _beside_cache(f"-home.{user.uid}")
+        home = _choose_folder_beside_cache(f"-home.{user.uid}")
         account = make_account(user.name, user.uid, home)
         # Even a coordinator or a refused agent runs the programs that the logins there name.
         _hold_folder(home, account)
@@ -130,7 +132,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     _hand_over_with_retries(user, spec, account)
     cgroups = None
     warning = None
-    if mark:
+    if mark:  # only an agent runs ranks, so a coordinator needs no folders or limits
         record_group(mark)
         _prepare_local_folders(account, home, spec)
         try:
@@ -146,7 +148,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     switch_user(account, device_groups() if home else ())
     if mark:
         make_folders(mark)
-    _check_rights(roots_cache, Path(spec.storage_url) if user.gets_folder else None)
+    _check_rights(cache_of_root, Path(spec.storage_url) if user.gets_folder else None)
     if mark and home:
         make_private(home)
     return IsolationResult(warning=warning, key=key, cgroups=cgroups)
@@ -167,13 +169,18 @@ def _switch_to_client_certificate() -> bool:
 
 
 def _hold_folder(folder: Path, account: pwd.struct_passwd) -> None:
-    """Where all users can write, make the folder the user's, whoever came first. Raises OSError."""
-    if not (folder.parent.is_dir() and folder.parent.stat().st_mode & stat.S_IWOTH):
+    """If all users can write to its parent, make ``folder`` the user's, and keep it so.
+
+    It does not matter who created it first. Raises OSError.
+    """
+    is_parent_public = folder.parent.is_dir() and folder.parent.stat().st_mode & stat.S_IWOTH
+    if not is_parent_public:
         return
     claim_folder(folder, account.pw_uid, account.pw_gid)
-    held = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)  # until this process ends
+    # We hold a lock until this process ends. Otherwise systemd-tmpfiles would free the name.
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     with contextlib.suppress(BlockingIOError):
-        fcntl.flock(held, fcntl.LOCK_SH | fcntl.LOCK_NB)  # or systemd-tmpfiles would free the name
+        fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
 
 def _hand_over_with_retries(user: UnixUser, spec: GroupSpec, account: pwd.struct_passwd) -> None:
@@ -193,7 +200,7 @@ def _hand_over_storage(user: UnixUser, spec: GroupSpec, account: pwd.struct_pass
             hand_over_folder(folder, account)
 
 
-def _check_rights(roots_cache: Path, job_folder: Path | None) -> None:
+def _check_rights(cache_of_root: Path, job_folder: Path | None) -> None:
     """After the switch, raise UserSwitchError if the user has too few rights or too many.
 
     Raises OSError in an outage.
@@ -206,7 +213,7 @@ def _check_rights(roots_cache: Path, job_folder: Path | None) -> None:
                 "ask an admin to let only root write to Python and its packages"
             )
         _forbid_replacing_in(folder)
-    for folder in (roots_cache, SHM, TMP, LINKS):
+    for folder in (cache_of_root, SHM, TMP, LINKS):
         _forbid_replacing_in(folder.parent)
     if job_folder:
         _require_access(job_folder, MOVE_STORAGE)
@@ -246,23 +253,27 @@ def _require_access(folder: Path, remedy: str) -> None:
         raise UserSwitchError(f"that user cannot read {folder}; ask an admin to {remedy}") from None
 
 
-def _beside_cache(suffix: str) -> Path:
+def _choose_folder_beside_cache(suffix: str) -> Path:
     """Return a place beside root's cache, or beside its default if other users cannot get there."""
     root = cache.cache_root()
-    if not all(above.is_dir() and above.stat().st_mode & stat.S_IXOTH for above in root.parents):
+    others_can_enter = all(
+        parent.is_dir() and parent.stat().st_mode & stat.S_IXOTH for parent in root.parents
+    )
+    if not others_can_enter:
         root = cache.default_cache_root()
     return Path(f"{root}{suffix}")
 
 
 def _prepare_local_folders(account: pwd.struct_passwd, home: Path | None, spec: GroupSpec) -> None:
-    """Choose the user's cache.
+    """As root, choose the user's cache, and create its folders on this node.
 
-    Create its folders where it cannot, or where another user could come first.
+    We create those that the user could not create, and those that another user could create first.
     """
-    user_cache = _beside_cache(f".{account.pw_uid}")
+    user_cache = _choose_folder_beside_cache(f".{account.pw_uid}")
     os.environ[cache.ROOT] = str(user_cache)
     for folder in filter(None, (user_cache, home)):
-        if not folder.parent.stat().st_mode & stat.S_IWOTH:
+        anyone_can_create = folder.parent.stat().st_mode & stat.S_IWOTH
+        if not anyone_can_create:
             hand_over_folder(folder, account)
     roots = [SHM, TMP]
     if local_path(spec.storage_url) is None:

@@ -20,8 +20,8 @@ from workers.system.ray_settings import find_raylet
 _log = logging.getLogger(__name__)
 
 CHECK_INTERVAL_S = 0.2  # how often we check for a leader
-# Without a leader until the agent gives up; on a busy machine the next coordinator takes minutes to
-# start.
+# The agent gives up after this long without a leader. On a busy machine, the next coordinator takes
+# minutes to start.
 LEADERLESS_S = 300.0
 # The same if Ray does not confirm that this node is alive: another placement may start.
 CUT_OFF_S = 10.0
@@ -46,7 +46,7 @@ class LeaderTracker:
         self._node_id = node_id
         self._last_contact = seconds_since_boot()
         self._last_contact_awake = time.monotonic()
-        self._raylet = find_raylet()
+        self._raylet_pid = find_raylet()
         self._cut_off_s = silence_limit(CUT_OFF_S)
 
     def accept(self, term: int) -> None:
@@ -60,10 +60,10 @@ class LeaderTracker:
         self._last_contact_awake = time.monotonic()
 
     async def lost(self) -> None:
-        """Return once there is no leader, or our raylet has ended."""
+        """Wait until this agent has no leader any more, or until its raylet has ended."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)
-            if _has_ended(self._raylet):
+            if _has_ended(self._raylet_pid):
                 return
             leaderless_s = time.monotonic() - self._last_contact_awake
             if leaderless_s > LEADERLESS_S or await self._is_cut_off():
@@ -106,7 +106,7 @@ class LeaderTracker:
 def _has_ended(pid: int) -> bool:
     state = read_process_state(pid)
     if state:
-        return state == "Z"
+        return state == "Z"  # a zombie
     try:
         os.getpgid(pid)  # /proc may hide the processes of other users
     except ProcessLookupError:

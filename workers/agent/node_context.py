@@ -14,7 +14,7 @@ from workers.agent.storage_probe import StorageMonitor
 from workers.contract.group_spec import GroupSpec
 from workers.contract.messages import NodePlace
 
-NOTED_LAUNCHES = 10  # whose notes each status repeats
+NOTED_LAUNCHES = 10  # each status repeats the notes of this many launches
 
 RankNote = tuple[int, EventReason, str]  # rank, reason, text
 
@@ -87,11 +87,14 @@ class NodeNotes:
         self._counts_at_launch.append(len(self._notes))
 
     def list_recent(self) -> tuple[tuple[RankNote, ...], int]:
-        """Return the notes for a status, and how many it leaves out.
+        """Return the notes of the last launches for a status, and how many older ones it omits.
 
-        Rules ask whether snapshots were ever degraded, so those notes stay.
+        The coordinator asks whether snapshots were ever degraded, so those notes always stay.
         """
-        first = self._counts_at_launch[0]
-        older = self._notes[:first]
-        lasting = dict.fromkeys(note for note in older if note[1] == EventReason.SNAPSHOTS_DEGRADED)
-        return (*lasting, *self._notes[first:]), first - len(lasting)
+        older_count = self._counts_at_launch[0]
+        lasting = dict.fromkeys(
+            (rank, reason, text)
+            for rank, reason, text in self._notes[:older_count]
+            if reason == EventReason.SNAPSHOTS_DEGRADED
+        )
+        return (*lasting, *self._notes[older_count:]), older_count - len(lasting)

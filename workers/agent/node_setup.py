@@ -60,13 +60,14 @@ class NodeSetup:
         """Try several times, because errors of disks, storage and package indexes may pass."""
         storage = self._context.storage
         for pause_s in (*PREPARE_PAUSES_S, None):
+            # The job already has a folder, so wait while it is not mounted or does not answer.
             if storage.expects_owner:
                 await storage.reading.wait_until_passed()
             try:
                 await self._prepare_once()
                 return
             except Exception as error:  # storage libraries raise many types
-                if isinstance(error, UnusableJob) or pause_s is None:
+                if isinstance(error, UnusableJob) or pause_s is None:  # None marks the last try
                     self._record_failure(error)
                     return
             await asyncio.sleep(pause_s)
@@ -116,6 +117,7 @@ class NodeSetup:
         self._launcher.give_up(problem)
 
     async def replace_exited_launcher(self) -> None:
+        """Start a new launcher if the last one has exited, unless we have given up on it."""
         if self.working_dir is None or self._context.is_closed:
             return
         if self._launcher.is_alive or self._launcher.problem:

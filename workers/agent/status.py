@@ -28,7 +28,10 @@ class StatusChanges:
         self._wake_supervisor.set()
 
     async def wait_for_change(self, version: int, limit_s: float) -> None:
-        """Wait at most ``limit_s`` for a change after ``version`` that no answer reports."""
+        """Wait at most ``limit_s`` until the status is newer than ``version``.
+
+        A change does not count if the answer to an order has reported it, or is about to.
+        """
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
                 while self._pending_answers or self.version <= max(version, self._answered_version):

@@ -35,7 +35,7 @@ class StorageProbe:
 
     def __init__(self, test: Callable[[], None], changed: Callable[[], None]) -> None:
         self._test = test
-        self._changed = changed
+        self._notify_change = changed
         self._calls = BoundedExecutor(MAX_HANGING)
         self._task: asyncio.Task[None] | None = None
         self._answered = asyncio.Event()
@@ -43,15 +43,19 @@ class StorageProbe:
         self.is_awaited = False
 
     def start(self, *, for_verdict: bool = False) -> asyncio.Task[None]:
-        """Return the task, which ends when a try passes."""
+        """Start to probe unless that is under way. Return the task, which ends when a try passes.
+
+        ``for_verdict``: the coordinator must wait for the outcome before it blames a rank.
+        """
         if for_verdict and self.problem is None:
             self.is_awaited = True
         if self._task is None or self._task.done():
             self._answered.clear()
-            self._task = asyncio.create_task(self._repeat())
+            self._task = asyncio.create_task(self._repeat_until_passed())
         return self._task
 
     async def passes(self) -> bool:
+        """Probe the storage, and return whether it works. In an outage, return the last result."""
         self.start()
         await self._answered.wait()
         return self.problem is None
@@ -64,20 +68,21 @@ class StorageProbe:
             self._task.cancel()
         self._answered.set()
 
-    async def _repeat(self) -> None:
+    async def _repeat_until_passed(self) -> None:
         begun = time.monotonic()
         while True:
-            problem = await self._try()
+            problem = await self._try_once()
             if self.is_awaited or problem != self.problem:
                 self.problem = problem
                 self.is_awaited = False
-                self._changed()
+                self._notify_change()
             self._answered.set()
             if problem is None:
                 return
             await asyncio.sleep(storage_backoff_s(time.monotonic() - begun))
 
-    async def _try(self) -> str | None:
+    async def _try_once(self) -> str | None:
+        """Run the test, and return why it failed. Return None if the storage works."""
         try:
             await self._calls.make(self._test, limit_s=ANSWER_S)
         except TimeoutError:
@@ -99,11 +104,11 @@ class StorageMonitor:
 
     def __init__(self, spec: GroupSpec, index: int, changed: Callable[[], None]) -> None:
         self._url = spec.storage_url
-        self._name = f".probe-{index}"
+        self._test_file_name = f".probe-{index}"
         self.expects_owner = spec.owns_folder
         self.is_local = local_path(spec.storage_url) is not None  # then ranks run inside it
         self.reading = StorageProbe(self.require_mounted, changed)
-        self.writing = StorageProbe(self._write, changed)
+        self.writing = StorageProbe(self._write_test_file, changed)
 
     @property
     def status(self) -> StorageStatus:
@@ -124,7 +129,8 @@ class StorageMonitor:
         elif self.expects_owner:
             raise NotMounted(self._url)
 
-    def _write(self) -> None:
+    def _write_test_file(self) -> None:
+        """Raise an error unless this node can write to the job's folder."""
         self.require_mounted()
         path = local_path(self._url)
         usage = describe_full_disks([str(path)]) if path is not None else None
@@ -132,8 +138,8 @@ class StorageMonitor:
             raise StorageFull(f"the disk is full: {usage}")
         if self.expects_owner:  # else there may be no folder yet
             folder = open_folder(self._url)
-            folder.write(self._name, [os.urandom(PROBE_BYTES)], make_folder=False)
-            folder.remove(self._name)
+            folder.write(self._test_file_name, [os.urandom(PROBE_BYTES)], make_folder=False)
+            folder.remove(self._test_file_name)
 
     def close(self) -> None:
         self.reading.close()

@@ -76,9 +76,10 @@ class AgentSupervisor:
                 _log.exception("checking the ranks failed; trying again")
 
     async def _pause(self) -> None:
-        """Wait for the next look.
+        """Wait until the next check of the ranks.
 
-        A change ends a long pause. In a short one, looks would only compete with a restart.
+        While they train, the pause is long, and a change ends it. While they start, it is short
+        and nothing ends it, because more checks would only compete with the restart.
         """
         ranks_are_starting = self._ranks.living and not self._ranks.all_training
         if self._wake_up.is_set() or ranks_are_starting:
@@ -108,18 +109,21 @@ class AgentSupervisor:
                 self._context.notify_change()
 
     async def _watch_folders(self) -> None:
-        """Repair the node's folders after a cleaning. A second look lets the cleaner finish."""
+        """Repair the node's folders after a cleaner has removed files from them.
+
+        We repair only at the second check that finds damage, so that the cleaner can finish.
+        """
         folders = self._parts.folders
         was_cleaned = False
         while not self._context.is_closed:
             rounds = self._parts.snapshots.redundancy.rounds
             round_files = rounds.list_files() if rounds else ()
-            cleaned = folders.find_cleaned(*round_files)
-            if cleaned and was_cleaned:
+            cleaned_folder = folders.find_cleaned(*round_files)
+            if cleaned_folder and was_cleaned:
                 # The next look tries again. SavingOverdue reports a lasting failure.
                 with contextlib.suppress(OSError):
-                    await self._repair_folders(cleaned)
-            was_cleaned = cleaned is not None
+                    await self._repair_folders(cleaned_folder)
+            was_cleaned = cleaned_folder is not None
             if self._parts.launcher.is_alive:
                 await folders.guard_roots()
             await asyncio.sleep(FOLDER_POLL_S)

@@ -61,6 +61,7 @@ class NodeWarmUp:
 
 
 async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
+    """Build the job's runtime on this node, and start a launcher once. Raises CannotPrepare."""
     from ray.util import get_node_ip_address
 
     check_schema(spec)
@@ -71,7 +72,10 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
     if spec.unix_user and spec.unix_user.gets_folder:
         # As an agent does, because ranks inherit it from the warm launcher.
         choose_umask(Path(spec.storage_url))
-    user = spec.unix_user and replace(spec.unix_user, gets_folder=False, earlier_folders=())
+    # A warm-up must not touch the job's folders, and needs neither its inputs nor its parent.
+    user = spec.unix_user
+    if user:
+        user = replace(user, gets_folder=False, earlier_folders=())
     spec = replace(spec, unix_user=user, inputs=(), parent_url=None)
     isolation = isolate_process(spec, mark)
     if isolation.problem:
@@ -94,6 +98,7 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
     warm = warm_launcher_for(spec, runtime, isolation.cgroups)
     if warm is None:
         return
+    # The start of a launcher leaves a warm one behind, which is what stays on the node.
     launcher = LauncherClient(context, environment)
     launcher.use_runtime(runtime, warm)
     launcher.start(home / "work")
@@ -108,10 +113,10 @@ def _show_first_gpus(count: int) -> None:
     """Make the GPUs visible that an agent would get on a free node, because imports may look."""
     if not count:
         return
-    name = (detect_vendor() or NVIDIA).visible
-    visible = os.environ.get(name)
+    variable = (detect_vendor() or NVIDIA).visible
+    visible = os.environ.get(variable)
     node_gpus = visible.split(",") if visible else [str(number) for number in range(count)]
-    os.environ[name] = ",".join(node_gpus[:count])
+    os.environ[variable] = ",".join(node_gpus[:count])
 
 
 def _copy_job(spec: GroupSpec, home: Path) -> None:
@@ -120,22 +125,24 @@ def _copy_job(spec: GroupSpec, home: Path) -> None:
     unpack_bundle(spec.bundle_url, home / "work")
     if spec.runtime is None:
         return
-    # Most jobs need none of their imports.
+    # Imported late, because most jobs have no runtime of their own.
     from workers.preparation import image_pull, lock, resolver
 
     folder = local_path(spec.storage_url)
-    planted = explain_planted(folder) if folder else None
-    if planted:
-        raise CannotPrepare(planted)
+    ownership_problem = explain_planted(folder) if folder else None
+    if ownership_problem:
+        raise CannotPrepare(ownership_problem)
     names = [lock.NAME]
     if spec.in_container:
         names.append(image_pull.PIN)
     for name in names:
         data = read_small_file(open_folder(spec.storage_url), name, resolver.LARGEST_LOCK)
         (home / name).write_bytes(data)
-    outside = lock.list_external_packages(lock.PackageLock.parse((home / lock.NAME).read_text()))
-    if outside:
+    external_packages = lock.list_external_packages(
+        lock.PackageLock.parse((home / lock.NAME).read_text())
+    )
+    if external_packages:
         raise CannotPrepare(
-            f"{outside[0]} comes from a folder outside of the job's code, "
+            f"{external_packages[0]} comes from a folder outside of the job's code, "
             "so only the job itself can build it"
         )

@@ -24,23 +24,26 @@ CHUNK = 1 << 20  # bytes; the server holds two or three chunks in memory per slo
 def stream_archive(
     url: str, reserve: Callable[[int], None] = lambda size: None
 ) -> tuple[int, Generator[bytes]]:
-    """Return the size in bytes and the archive in chunks.
+    """Return the size in bytes of the checkpoint's tar archive, and a generator of its chunks.
 
-    Raises StateError if the manifest is damaged, OSError.
-
-    ``reserve`` gets the bytes of memory that its list of files holds.
+    ``reserve`` is called with the bytes of memory that the list of files takes. Raises StateError
+    if the manifest is damaged, and OSError.
     """
     folder = open_folder(url)
     manifest, manifest_size = read_manifest(folder, scan=True)
     files = [_describe_manifest(folder, manifest_size), *manifest.files]
     reserve(sum(estimate_size(file.name, file.xxh3) for file in files))
-    name = url.rstrip("/").rsplit("/", 1)[-1]
-    content = sum(BLOCK + _padded_size(file.bytes) for file in files)
-    size = -(-(content + 2 * BLOCK) // RECORD) * RECORD  # two end blocks, then up to a whole record
-    return size, _chunks(folder, name, files, size - content)
+    folder_name = url.rstrip("/").rsplit("/", 1)[-1]
+    # Each file has a header of one block, and is padded to whole blocks.
+    content_bytes = sum(BLOCK + _round_up(file.bytes, BLOCK) for file in files)
+    # A tar ends with two empty blocks, and is padded to a whole record.
+    archive_bytes = _round_up(content_bytes + 2 * BLOCK, RECORD)
+    trailer_bytes = archive_bytes - content_bytes
+    return archive_bytes, _generate_chunks(folder, folder_name, files, trailer_bytes)
 
 
 def _describe_manifest(folder: LocalFolder | RemoteFolder, size: int) -> FileEntry:
+    """Return an entry for the manifest file itself, which the manifest does not list."""
     digest = xxhash.xxh3_64()
     with folder.open(MANIFEST) as file:
         while file.tell() < size and (chunk := file.read(CHUNK)):
@@ -48,25 +51,22 @@ def _describe_manifest(folder: LocalFolder | RemoteFolder, size: int) -> FileEnt
     return FileEntry(MANIFEST, size, digest.hexdigest())
 
 
-def _chunks(
-    folder: LocalFolder | RemoteFolder, name: str, files: list[FileEntry], end: int
+def _generate_chunks(
+    folder: LocalFolder | RemoteFolder, folder_name: str, files: list[FileEntry], trailer_bytes: int
 ) -> Generator[bytes]:
+    """Yield the tar archive: each file's header, content and padding, then the closing zeros."""
     for file in files:
-        yield _header(f"{name}/{file.name}", file.bytes)
+        yield _build_tar_header(f"{folder_name}/{file.name}", file.bytes)
         yield from read_verified_chunks(folder, file, CHUNK)
-        yield _padding(file.bytes)
-    yield bytes(end)
+        yield bytes(_round_up(file.bytes, BLOCK) - file.bytes)
+    yield bytes(trailer_bytes)
 
 
-def _header(name: str, size: int) -> bytes:
+def _build_tar_header(name: str, size: int) -> bytes:
     entry = tarfile.TarInfo(name)
     entry.size = size
     return entry.tobuf(tarfile.GNU_FORMAT)  # always one block, however large the file is
 
 
-def _padded_size(size: int) -> int:
-    return -(-size // BLOCK) * BLOCK
-
-
-def _padding(size: int) -> bytes:
-    return bytes(_padded_size(size) - size)
+def _round_up(size: int, multiple: int) -> int:
+    return size + -size % multiple

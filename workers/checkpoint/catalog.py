@@ -21,7 +21,7 @@ from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from io import RawIOBase
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 import xxhash
 
@@ -53,17 +53,26 @@ from workers.checkpoint.staged_share import assign_old_ranks, size_of_share, wri
 from workers.contract.agent_messages import CheckpointProblem, RestoreRejection
 from workers.contract.messages import CheckpointRecord
 from workers.contract.protection import Rollback
-from workers.storage.folders import CHUNK, LocalFolder, open_folder, read_small_file
+from workers.storage.folders import CHUNK, LocalFolder, RemoteFolder, open_folder, read_small_file
 from workers.storage.owner import read_owner
 from workers.system.memory_budget import ListTooLarge
 
 MOST_SCANNED = 30_000  # checkpoints of one job
 REMOVING = "removing"  # file in the folder of a checkpoint that retention has begun to delete
-_ROLLBACK = re.compile(r"abandoned-after-(\d{1,16})-a(\d{1,9})-g(\d{1,9})")
+# The name of the empty file that records a rollback: its good step, attempt and generation.
+_ROLLBACK_MARK = re.compile(r"abandoned-after-(\d{1,16})-a(\d{1,9})-g(\d{1,9})")
 
 
 class StagingMemoryError(StateError):
     """The checkpoint does not fit into this node's memory."""
+
+
+class _RollbackMark(NamedTuple):
+    """Abandons the checkpoints after ``good_step`` of this generation and all earlier ones."""
+
+    attempt: int
+    generation: int
+    good_step: int
 
 
 @dataclass(frozen=True)
@@ -78,7 +87,7 @@ class CheckpointRef:
     attempt: int
     generation: int
     problem: CheckpointProblem | None
-    manifest: bool  # whether it exists, readable or not
+    manifest: bool  # whether a manifest exists, readable or not
     record: CheckpointRecord | None = None
     abandoned: bool = False  # by a rollback
 
@@ -94,12 +103,12 @@ class CheckpointRef:
 def list_checkpoints(
     storage_url: str, *, scan: bool = False, deadline: float = math.inf
 ) -> list[CheckpointRef]:
-    """List the checkpoints, newest first.
+    """List a job's checkpoints, newest first, including those that cannot be used.
 
     Reads only manifests. Raises OSError if storage itself cannot be read.
 
-    ``scan``: limit the memory, as the server must. ``deadline``: raise TimeoutError after this
-    ``time.monotonic()``.
+    ``scan`` limits the memory that this takes, which the server must do. ``deadline`` is the
+    ``time.monotonic()`` after which it raises TimeoutError.
     """
     root = open_folder(storage_url).child(FOLDER)
     names = root.folders()
@@ -110,42 +119,45 @@ def list_checkpoints(
     for name in names:
         if time.monotonic() > deadline:
             raise TimeoutError(f"reading the manifests in {root.url} takes too long")
-        parsed = parse_folder_name(name)
-        if parsed is None:
+        step_attempt_generation = parse_folder_name(name)  # None: it is not a checkpoint
+        if step_attempt_generation is None:
             continue
         folder = root.child(name)
         try:
-            record = _record(folder, scan=scan)
-            if (record.step, record.attempt, record.generation) != parsed:
+            record = _read_record(folder, scan=scan)
+            if (record.step, record.attempt, record.generation) != step_attempt_generation:
                 raise StateError(
                     f"its manifest belongs to step {record.step}, attempt {record.attempt}; "
                     "the folder was renamed"
                 )
             refs.append(
-                CheckpointRef(folder.url, *parsed, problem=None, manifest=True, record=record)
+                CheckpointRef(
+                    folder.url, *step_attempt_generation, problem=None, manifest=True, record=record
+                )
             )
         except StateError as error:
             problem = classify_read_error(error)
             has_manifest = folder.size(MANIFEST) is not None
-            refs.append(CheckpointRef(folder.url, *parsed, problem, manifest=has_manifest))
+            refs.append(
+                CheckpointRef(folder.url, *step_attempt_generation, problem, manifest=has_manifest)
+            )
         except OSError as error:
             storage_error = error
             problem = classify_read_error(error)
-            refs.append(CheckpointRef(folder.url, *parsed, problem, manifest=True))
+            refs.append(CheckpointRef(folder.url, *step_attempt_generation, problem, manifest=True))
     if storage_error is not None and all(ref.problem for ref in refs):
         raise storage_error  # storage failed, not the checkpoints
     if not refs:
         return []
-    matches = (_ROLLBACK.fullmatch(file.name) for file in root.files())
-    marks = [match for match in matches if match]
+    marks = _list_rollback_marks(root)
     refs.sort(key=lambda ref: age_key(ref.step, ref.attempt, ref.generation), reverse=True)
-    return _apply_marks(refs, marks)
+    return _flag_abandoned(refs, marks)
 
 
 def mark_abandoned(storage_url: str, rollback: Rollback) -> None:
-    """Tell all readers of the catalog about a rollback.
+    """Record a rollback in storage, so that ``list_checkpoints`` flags what it has abandoned.
 
-    The file is empty, so it fits on a full disk. Raises StateError, OSError.
+    The mark is an empty file, so it fits on a full disk. Raises StateError, OSError.
     """
     root = open_folder(storage_url).child(FOLDER)
     if root.exists():
@@ -157,24 +169,43 @@ def mark_abandoned(storage_url: str, rollback: Rollback) -> None:
 
 
 def first_after_rollbacks(storage_url: str) -> tuple[int, int]:
-    """Return the first (attempt, generation) that no mark abandons. Raises OSError."""
-    marks = (
-        _ROLLBACK.fullmatch(file.name) for file in open_folder(storage_url).child(FOLDER).files()
-    )
-    return max(((int(mark[2]), int(mark[3]) + 1) for mark in marks if mark), default=(0, 0))
+    """Return the first (attempt, generation) whose checkpoints no recorded rollback abandons.
+
+    Raises OSError.
+    """
+    marks = _list_rollback_marks(open_folder(storage_url).child(FOLDER))
+    return max(((mark.attempt, mark.generation + 1) for mark in marks), default=(0, 0))
 
 
-def _apply_marks(
-    newest_first: Sequence[CheckpointRef], marks: Sequence[re.Match[str]]
+def _list_rollback_marks(root: LocalFolder | RemoteFolder) -> list[_RollbackMark]:
+    """Return the rollbacks that ``mark_abandoned`` has recorded in the folder of checkpoints."""
+    marks = []
+    for file in root.files():
+        match = _ROLLBACK_MARK.fullmatch(file.name)
+        if match:
+            good_step, attempt, generation = map(int, match.groups())
+            marks.append(_RollbackMark(attempt, generation, good_step))
+    return marks
+
+
+def _flag_abandoned(
+    newest_first: Sequence[CheckpointRef], marks: Sequence[_RollbackMark]
 ) -> list[CheckpointRef]:
-    """Flag the abandoned checkpoints in one pass, because a job can forge any number of marks."""
-    rollbacks = sorted((int(mark[2]), int(mark[3]), int(mark[1])) for mark in marks)
+    """Return the checkpoints, with those flagged that a rollback has abandoned.
+
+    It takes one pass over both lists, because a job can forge any number of marks.
+    """
+    pending_marks = sorted(marks)  # the newest generation is last
     refs = []
-    good_step = math.inf
+    lowest_good_step = math.inf  # among the marks that apply to ``ref``
     for ref in newest_first:
-        while rollbacks and rollbacks[-1][:2] >= (ref.attempt, ref.generation):
-            good_step = min(good_step, rollbacks.pop()[2])
-        if ref.step > good_step:
+        while pending_marks:
+            mark = pending_marks[-1]
+            if (mark.attempt, mark.generation) < (ref.attempt, ref.generation):
+                break  # the checkpoint was written after this rollback
+            lowest_good_step = min(lowest_good_step, mark.good_step)
+            pending_marks.pop()
+        if ref.step > lowest_good_step:
             record = replace(ref.record, ruined=True) if ref.record else None
             refs.append(replace(ref, abandoned=True, record=record))
         else:
@@ -185,29 +216,32 @@ def _apply_marks(
 def find_imported_checkpoint(url: str, step: int) -> CheckpointRef:
     """Return the checkpoint of ``step`` that ``start_from.path`` names. Reads only its manifest."""
     try:
-        record = _record(open_checkpoint(url))
+        record = _read_record(open_checkpoint(url))
         if record.step != step:
             raise StateError(
                 f"it was replaced by a checkpoint of step {record.step} after the job was submitted"
             )
-        return CheckpointRef(url, step, record.attempt, record.generation, None, True, record)
+        return CheckpointRef(
+            url, step, record.attempt, record.generation, problem=None, manifest=True, record=record
+        )
     except StateError as error:
+        # Add the URL to the message, but keep the error's class, which decides the kind of problem.
         problem = classify_read_error(type(error)(f"{url}: {error}"))
         return CheckpointRef(url, step, attempt=0, generation=0, problem=problem, manifest=True)
 
 
 def inspect_checkpoint(url: str, world_size: int | None) -> int:
-    """Return the step of any checkpoint, if its files are complete and ``world_size`` ranks can use
-    it.
+    """Check that a job could start from the checkpoint at ``url``, and return its step.
 
-    Raises StateError, OSError.
+    All files must exist with the right size, and ``world_size`` ranks must be able to use them.
+    None accepts any number of ranks. It verifies no array. Raises StateError, OSError.
     """
     with ExitStack() as stack:
         bundles = OpenBundles(stack)
         folder = open_checkpoint(url, bundles)
         manifest, _ = scan_manifest(folder)
         for file in manifest.files:
-            _open_whole(folder, file, bundles).close()
+            _open_and_check_size(folder, file, bundles).close()
     check_ranks(manifest, world_size or manifest.world_size)
     return manifest.step
 
@@ -223,10 +257,10 @@ def has_ever_committed(storage_url: str) -> bool:
 def find_committed_checkpoint(
     storage_url: str, job_id: str, step: int, attempt: int, generation: int, is_base: bool = False
 ) -> CheckpointRecord | None:
-    """Return the checkpoint of ``step`` that this generation committed; None if there is no valid
-    one.
+    """Return the checkpoint of ``step`` that this generation of the job has committed.
 
-    Raises OSError.
+    Returns None if there is no valid one. ``is_base`` looks for a base checkpoint, which serves
+    only to verify a resume. Raises OSError.
     """
     folder = (
         open_folder(storage_url)
@@ -234,27 +268,27 @@ def find_committed_checkpoint(
         .child(folder_name(step, attempt, generation, is_base))
     )
     with suppress(StateError):
-        record = _record(folder)
+        record = _read_record(folder)
         return record if record.job_id == job_id else None
     return None
 
 
 def classify_read_error(error: Exception) -> CheckpointProblem:
     """Turn an error from reading a checkpoint into a CheckpointProblem."""
-    # In shared memory, where it was being copied to.
+    # A read cannot fill a disk, so this comes from the copy into shared memory.
     if isinstance(error, OSError) and error.errno == errno.ENOSPC:
         return CheckpointProblem(RestoreRejection.NO_ROOM, f"shared memory is full: {error}")
     if not isinstance(error, StateError):
         return CheckpointProblem(
             RestoreRejection.UNREADABLE, f"it cannot be read: {type(error).__name__}: {error}"
         )
-    for kind, rejection in _NOT_DAMAGED.items():
-        if isinstance(error, kind):
+    for error_class, rejection in _REJECTIONS_OF_INTACT_CHECKPOINTS.items():
+        if isinstance(error, error_class):
             return CheckpointProblem(rejection, str(error))
     return CheckpointProblem(RestoreRejection.DAMAGED, str(error))
 
 
-_NOT_DAMAGED: dict[type[StateError], RestoreRejection] = {
+_REJECTIONS_OF_INTACT_CHECKPOINTS: dict[type[StateError], RestoreRejection] = {
     IncompatibleCheckpoint: RestoreRejection.UNSUITED,
     StagingMemoryError: RestoreRejection.NO_ROOM,
 }
@@ -263,53 +297,60 @@ _NOT_DAMAGED: dict[type[StateError], RestoreRejection] = {
 def verify_checkpoint(
     url: str, files: Sequence[FileEntry] | None = None, *, scan: bool = False
 ) -> CheckpointProblem | None:
-    """Read and check every byte of a checkpoint. Returns None if all are correct.
+    """Read a checkpoint and compare it with its checksums. Returns None if all is correct.
 
-    ``files``: read back only this share, and of a frozen file that is known already, only the next
-    slice. ``scan``: see ``list_checkpoints``.
+    By default, it reads every byte. With ``files``, it reads back only these, and of a frozen file
+    that was verified before, only the next slice. For ``scan``, see ``list_checkpoints``.
     """
     try:
         folder = open_checkpoint(url)
-        to_verify = read_manifest(folder, scan=scan)[0].files if files is None else files
-        for file in to_verify:
-            if files is not None and is_frozen(file.name):
+        is_read_back = files is not None
+        if files is None:
+            manifest, _ = read_manifest(folder, scan=scan)
+            files = manifest.files
+        for file in files:
+            if is_read_back and is_frozen(file.name):
                 FrozenFiles(url).check(file)
             else:
-                _verify_whole(folder, file)
+                _verify_whole_file(folder, file)
     except Exception as error:
         return classify_read_error(error)
     return None
 
 
-def _verify_whole(folder: CheckpointFolder, file: FileEntry) -> None:
+def _verify_whole_file(folder: CheckpointFolder, file: FileEntry) -> None:
+    """Read a file from storage, and raise StateError if it is missing or damaged."""
     try:
-        _uncache(folder, file)
+        _drop_from_page_cache(folder, file)
         for _ in read_verified_chunks(folder, file):
             pass
     except StateError:
         if is_frozen(file.name):
+            # Other checkpoints share this file, so make the next writer check and repair it.
             FrozenFiles(folder.url).distrust(file)
         raise
 
 
-def _uncache(folder: CheckpointFolder, file: FileEntry) -> None:
+def _drop_from_page_cache(folder: CheckpointFolder, file: FileEntry) -> None:
     """Drop a file from this machine's page cache.
 
     Otherwise its writer would verify its own memory, not the storage.
     """
     if isinstance(folder, LocalFolder):
-        with suppress(OSError), _open_whole(folder, file) as content:
+        with suppress(OSError), _open_and_check_size(folder, file) as content:
             os.posix_fadvise(content.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def staged_name(url: str) -> str:
     """Return the name of a checkpoint's folder in shared memory."""
-    return NodeFiles(Path()).staged(url.rstrip("/").rsplit("/", 1)[-1]).name
+    name_in_storage = url.rstrip("/").rsplit("/", 1)[-1]
+    return NodeFiles(Path()).staged(name_in_storage).name
 
 
 def list_array_files(url: str) -> list[FileEntry]:
     """Return the array files of a checkpoint. Raises StateError, OSError."""
-    return read_manifest(open_checkpoint(url))[0].files
+    manifest, _ = read_manifest(open_checkpoint(url))
+    return manifest.files
 
 
 def stage_checkpoint(
@@ -320,32 +361,33 @@ def stage_checkpoint(
     world_size: int,
     abandoned: threading.Event | None = None,
 ) -> CheckpointProblem | None:
-    """Copy the share of the node of ``ranks`` to ``shm/name``, and verify it.
+    """Copy this node's share of a checkpoint into shared memory at ``shm/name``, and verify it.
 
-    Returns None if successful. Stops with a problem once ``abandoned`` is set.
+    ``ranks`` are the node's ranks, out of ``world_size``. Returns None if it succeeds, else the
+    problem. Setting ``abandoned`` cancels the copy, which also returns a problem.
     """
-    new_folder: Path | None = None
+    temporary_folder: Path | None = None
     try:
         folder = open_checkpoint(url)
-        manifest = read_manifest(folder)[0]
+        manifest, _ = read_manifest(folder)
         check_ranks(manifest, world_size)
         contents = open_contents(folder, manifest)
-        share = assign_old_ranks(ranks, world_size, manifest.world_size)
-        needed = round(MARGIN * size_of_share(contents, share))
-        free = reclaim_memory(shm, needed)
-        if needed > free:
-            more = "enlarge shared memory or the memory limit, or use more nodes"
+        old_ranks = assign_old_ranks(ranks, world_size, manifest.world_size)
+        needed_bytes = round(MARGIN * size_of_share(contents, old_ranks))
+        free_bytes = reclaim_memory(shm, needed_bytes)
+        if needed_bytes > free_bytes:
+            remedy = "enlarge shared memory or the memory limit, or use more nodes"
             raise StagingMemoryError(
-                f"it needs {needed} bytes in {shm}, but only {free} are free; {more}"
+                f"it needs {needed_bytes} bytes in {shm}, but only {free_bytes} are free; {remedy}"
             )
-        # Its own name, because an earlier call may still hang in storage.
-        new_folder = Path(tempfile.mkdtemp(prefix=f".{name}.", dir=shm))
-        write_staged(contents, share, new_folder, abandoned)
+        # The folder gets a unique name, because an earlier call may still hang in storage.
+        temporary_folder = Path(tempfile.mkdtemp(prefix=f".{name}.", dir=shm))
+        write_staged(contents, old_ranks, temporary_folder, abandoned)
         shutil.rmtree(shm / name, ignore_errors=True)
-        new_folder.rename(shm / name)
+        temporary_folder.rename(shm / name)
     except Exception as error:
-        if new_folder is not None:
-            shutil.rmtree(new_folder, ignore_errors=True)
+        if temporary_folder is not None:
+            shutil.rmtree(temporary_folder, ignore_errors=True)
         return classify_read_error(error)
     return None
 
@@ -374,17 +416,17 @@ def clear_staged(shm: Path) -> None:
 def remove_uncommitted(storage_url: str, attempt: int, generation: int) -> list[str]:
     """Remove uncommitted checkpoints of earlier attempts and generations. Returns their URLs."""
     root = open_folder(storage_url).child(FOLDER)
-    removed = []
+    removed_urls = []
     for name in root.folders():
         parsed = parse_folder_name(name)
-        if (
-            parsed
-            and parsed[1:] < (attempt, generation)
-            and root.child(name).size(MANIFEST) is None
-        ):
+        if parsed is None:
+            continue
+        _, folder_attempt, folder_generation = parsed
+        is_earlier = (folder_attempt, folder_generation) < (attempt, generation)
+        if is_earlier and root.child(name).size(MANIFEST) is None:
             root.child(name).remove_all()
-            removed.append(root.child(name).url)
-    return removed
+            removed_urls.append(root.child(name).url)
+    return removed_urls
 
 
 def discard_failed_write(
@@ -398,20 +440,21 @@ def discard_failed_write(
     )
     if folder.size(MANIFEST) is None:
         folder.remove_all()
+        # The write may also have left frozen files, which are outside its folder.
         remove_unneeded(storage_url, attempt)
 
 
 def remove_checkpoint(url: str) -> bool:
-    """Delete a checkpoint unless it is pinned.
+    """Delete a checkpoint and return True, or return False if it is pinned.
 
-    The manifest goes first, so that nobody uses a half-deleted one. Raises OSError.
+    The manifest goes first, so that no reader uses a half-deleted checkpoint. Raises OSError.
     """
     folder = open_folder(url)
     if folder.size(PINNED) is not None:
         return False
     # This and ``pin_checkpoint`` each write their file and then look for the other's, so at most
     # one of them succeeds.
-    # A full disk must not prevent the removal, and takes no pin either.
+    # A full disk must not prevent the removal. A pin could not be written there either.
     with suppress(OSError, StateError):
         folder.write(REMOVING, [], make_folder=False)
     if folder.size(PINNED) is not None:
@@ -431,6 +474,8 @@ def pin_checkpoint(url: str) -> bool:
         return False
     with suppress(FileNotFoundError):
         folder.write(PINNED, [], make_folder=False)
+    # ``remove_checkpoint`` writes REMOVING and then looks for PINNED. We do the reverse, so at most
+    # one of the two succeeds.
     if folder.size(REMOVING) is not None:
         return False  # our file stays, because another request may have pinned it in time
     if folder.size(MANIFEST) is None:  # retention was deleting it at the same time
@@ -444,8 +489,9 @@ def unpin_checkpoint(url: str) -> None:
 
 
 def generation_in_storage(storage_url: str, attempt: int) -> int:
-    """Return the newest generation of ``attempt`` that left a checkpoint, an owner file or a log in
-    the job's folder; -1 if none.
+    """Return the newest generation of ``attempt`` that has left a trace in the job's folder.
+
+    A trace is the owner file, a checkpoint or a log. Returns -1 if there is none.
     """
     owner = read_owner(storage_url)
     generations = [owner.generation] if owner is not None and owner.attempt == attempt else []
@@ -454,6 +500,7 @@ def generation_in_storage(storage_url: str, attempt: int) -> int:
     for _, folder_attempt, generation in filter(None, parsed):
         if folder_attempt == attempt:
             generations.append(generation)
+    # The logs of attempt 2, generation 5 are in logs/a2/g5.
     for name in folder.child("logs").child(f"a{attempt}").folders():
         if name.startswith("g") and name[1:].isdecimal():
             generations.append(int(name[1:]))
@@ -477,17 +524,17 @@ def read_manifest(
 
 
 def open_contents(folder: CheckpointFolder, manifest: CheckpointManifest) -> CheckpointContents:
-    """Return the way to read any part or range of a checkpoint in storage. It reads nothing yet."""
+    """Return a reader for any part or range of a checkpoint in storage. It reads nothing yet."""
 
     def open_at(file: FileEntry, start: int) -> RawIOBase | BinaryIO:
-        content = _open_whole(folder, file)
+        content = _open_and_check_size(folder, file)
         content.seek(start)
         return content
 
     return CheckpointContents(manifest, open_at)
 
 
-def _record(folder: CheckpointFolder, *, scan: bool = False) -> CheckpointRecord:
+def _read_record(folder: CheckpointFolder, *, scan: bool = False) -> CheckpointRecord:
     manifest, size = read_manifest(folder, scan=scan)
     return build_checkpoint_record(manifest, folder.url, size)
 
@@ -498,7 +545,7 @@ def read_verified_chunks(
     """Yield the file in chunks. Raises StateError at the end if its size or checksum is wrong."""
     digest = xxhash.xxh3_64()
     size = 0
-    with _open_whole(folder, file) as content:
+    with _open_and_check_size(folder, file) as content:
         content.seek(0)
         while size < file.bytes and (chunk := content.read(chunk_size)):
             digest.update(chunk)
@@ -508,35 +555,43 @@ def read_verified_chunks(
         raise StateError(f"{file.name} does not match its checksum: its data was changed")
 
 
-def _open_whole(
+def _open_and_check_size(
     folder: CheckpointFolder, file: FileEntry, bundles: OpenBundles | None = None
 ) -> RawIOBase | BinaryIO:
-    """Open a file at its end. Raises StateError if it is missing or has another size."""
+    """Open a file of a checkpoint, with the position at its end.
+
+    Raises StateError if it is missing, or if its size is not that in the manifest.
+    """
     try:
         content = folder.open(file.name)
     except FileNotFoundError:
         if not is_frozen(file.name):
             raise StateError(f"{file.name} is missing") from None
         try:
+            # A job's checkpoints share their frozen files, in a folder beside them.
             content = open_checkpoint(frozen_url(folder.url), bundles).open(file.name)
         except FileNotFoundError:
             raise missing_frozen_error(file.name) from None
-    found = content.seek(0, os.SEEK_END)
-    if found != file.bytes:
+    stored_bytes = content.seek(0, os.SEEK_END)
+    if stored_bytes != file.bytes:
         content.close()
-        raise StateError(f"{file.name} has {found} bytes instead of {file.bytes}; it was truncated")
+        raise StateError(
+            f"{file.name} has {stored_bytes} bytes instead of {file.bytes}; it was truncated"
+        )
     return content
 
 
-def build_checkpoint_record(manifest: CheckpointManifest, url: str, size: int) -> CheckpointRecord:
-    """Describe the checkpoint at ``url``, whose manifest has ``size`` bytes."""
+def build_checkpoint_record(
+    manifest: CheckpointManifest, url: str, manifest_bytes: int
+) -> CheckpointRecord:
+    """Describe the checkpoint at ``url``, whose manifest has ``manifest_bytes`` bytes."""
     return CheckpointRecord(
         job_id=manifest.job_id,
         attempt=manifest.attempt,
         generation=manifest.generation,
         step=manifest.step,
         url=url,
-        bytes=size + sum(file.bytes for file in manifest.files),
+        bytes=manifest_bytes + sum(file.bytes for file in manifest.files),
         files=len(manifest.files) + 1,
         world_size=manifest.world_size,
         committed_at=manifest.committed_at,

@@ -16,10 +16,10 @@ NEWEST_IS_PINNED = (
 
 
 def corrupt_byte(url: str) -> str:
-    """Change one byte in the checkpoint's largest file, and say which.
+    """Change one byte in the checkpoint's largest file, and return a message that says which.
 
-    A second call does not undo it. Raises StateError, OSError. It spares frozen files, because the
-    previous checkpoint needs them too. Raises ValueError if the checkpoint is pinned.
+    A second call does not undo the change. It spares frozen files, because the previous checkpoint
+    needs them too. Raises ValueError if the checkpoint is pinned, else StateError or OSError.
     """
     folder = open_folder(url)
     if folder.size(PINNED) is not None:
@@ -31,15 +31,15 @@ def corrupt_byte(url: str) -> str:
     )
     if largest is None:
         raise FileNotFoundError(f"{url} has no array file that the drill could damage")
-    at = largest.bytes // 2
+    offset = largest.bytes // 2
     if isinstance(folder, LocalFolder):
         with folder.open(largest.name, "r+b") as file:
-            file.seek(at)
+            file.seek(offset)
             (byte,) = file.read(1)
-            file.seek(at)
+            file.seek(offset)
             file.write(bytes([(byte + 1) % 256]))
     else:  # an object store can only replace whole objects
         data = bytearray(b"".join(folder.read(largest.name)))
-        data[at] = (data[at] + 1) % 256
+        data[offset] = (data[offset] + 1) % 256
         folder.write(largest.name, [bytes(data)])
-    return f"byte {at} of {largest.name} in {url} was changed"
+    return f"byte {offset} of {largest.name} in {url} was changed"

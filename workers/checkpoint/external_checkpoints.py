@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 from zipfile import ZipFile
 
 from keepstep.snapshot.formats.tar import read_tar_members
@@ -21,21 +21,29 @@ from workers.storage.folders import CHUNK, LocalFolder, RemoteFolder, open_folde
 _IN_BUNDLE = re.compile(r"(.*?/[0-9a-f]{64}\.zip)/(.+)")
 
 
+class _FileRange(NamedTuple):
+    """``size`` bytes of an open file, from ``offset`` on."""
+
+    file: IO[bytes]
+    offset: int
+    size: int
+
+
 class PackedFolder:
     """The files of a checkpoint in an archive.
 
-    ``member`` returns (an open file, offset, size in bytes), or raises FileNotFoundError.
+    ``open_member`` opens a file by its name, or raises FileNotFoundError. It adds whatever must be
+    closed later to the stack that it gets.
     """
 
-    def __init__(
-        self, url: str, member: Callable[[str, ExitStack], tuple[IO[bytes], int, int]]
-    ) -> None:
+    def __init__(self, url: str, open_member: Callable[[str, ExitStack], _FileRange]) -> None:
         self.url = url
-        self._member = member
+        self._open_member = open_member
 
     def open(self, name: str) -> io.RawIOBase:
         with ExitStack() as stack:
-            return _FileSlice(*self._member(name, stack), stack.pop_all())
+            file, offset, size = self._open_member(name, stack)
+            return _FileSlice(file, offset, size, open_files=stack.pop_all())
 
     def read(self, name: str) -> Iterator[bytes]:
         with self.open(name) as file:
@@ -64,33 +72,37 @@ class OpenBundles:
 
 
 def open_checkpoint(url: str, bundles: OpenBundles | None = None) -> CheckpointFolder:
-    """Return the files of any checkpoint, for reading."""
+    """Open a checkpoint for reading, whether it is a folder, a tar or a path in a code bundle.
+
+    Pass ``bundles`` to open a bundle only once for many reads.
+    """
     if url.endswith(".tar"):
-        return PackedFolder(url, partial(_open_in_tar, url, bundles, {}))
+        members: dict[str, tuple[int, int]] = {}  # filled when the first file is opened
+        return PackedFolder(url, partial(_open_in_tar, url, bundles, members))
     if _IN_BUNDLE.fullmatch(url):
         return PackedFolder(url, lambda name, stack: _open_file(f"{url}/{name}", bundles, stack))
     return open_folder(url)
 
 
 def _open_stored(url: str, stack: ExitStack) -> Any:
+    """Open the file at ``url`` for reading, until ``stack`` closes."""
     folder, _, name = url.rpartition("/")
     return stack.enter_context(open_folder(folder or "/").open(name))
 
 
-def _open_file(
-    url: str, bundles: OpenBundles | None, stack: ExitStack
-) -> tuple[IO[bytes], int, int]:
-    """Open a file, which may be in a bundle. Returns (the file, 0, its size in bytes)."""
-    inside = _IN_BUNDLE.fullmatch(url)
-    if not inside:
+def _open_file(url: str, bundles: OpenBundles | None, stack: ExitStack) -> _FileRange:
+    """Open a whole file, which may be in a bundle, until ``stack`` closes."""
+    match = _IN_BUNDLE.fullmatch(url)
+    if not match:
         file = _open_stored(url, stack)
-        return file, 0, file.seek(0, io.SEEK_END)
-    bundle = (bundles or OpenBundles(stack)).open(inside[1])
+        return _FileRange(file, offset=0, size=file.seek(0, io.SEEK_END))
+    bundle_url, path = match.groups()
+    bundle = (bundles or OpenBundles(stack)).open(bundle_url)
     try:
-        entry = bundle.getinfo(inside[2])
+        entry = bundle.getinfo(path)
     except KeyError:
-        raise FileNotFoundError(f"the bundle has no {inside[2]}") from None
-    return stack.enter_context(bundle.open(entry)), 0, entry.file_size
+        raise FileNotFoundError(f"the bundle has no {path}") from None
+    return _FileRange(stack.enter_context(bundle.open(entry)), offset=0, size=entry.file_size)
 
 
 def _open_in_tar(
@@ -99,41 +111,44 @@ def _open_in_tar(
     members: dict[str, tuple[int, int]],
     name: str,
     stack: ExitStack,
-) -> tuple[IO[bytes], int, int]:
-    """Open a member of a tar. Returns (the tar, the member's offset, its size in bytes).
+) -> _FileRange:
+    """Open the tar at ``url``, and return the range in it that holds the member ``name``.
 
-    The first call fills ``members``, because listing a tar in a bucket takes one request per file.
+    ``members`` caches each member's (offset, size in bytes). The first call fills it, because
+    listing a tar in a bucket takes one request per file.
     """
-    file = _open_file(url, bundles, stack)[0]
+    file = _open_file(url, bundles, stack).file
     if not members:
         file.seek(0)
         members |= read_tar_members(file)
     if name not in members:
         raise FileNotFoundError(f"{url} has no {name}")
-    return file, *members[name]
+    offset, size = members[name]
+    return _FileRange(file, offset, size)
 
 
 class _FileSlice(io.RawIOBase):
     """``size`` bytes of ``file`` from ``offset`` on, as a file."""
 
-    def __init__(self, file: IO[bytes], offset: int, size: int, opened: ExitStack) -> None:
+    def __init__(self, file: IO[bytes], offset: int, size: int, open_files: ExitStack) -> None:
         self._file = file
         self._offset = offset
         self._size = size
-        self._opened = opened
-        self._at = 0
+        self._open_files = open_files
+        self._position = 0
 
     def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
-        self._at = offset + (0, self._at, self._size)[whence]
-        return self._at
+        origins = {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: self._size}
+        self._position = origins[whence] + offset
+        return self._position
 
     def read(self, size: int = -1, /) -> bytes:
-        left = self._size - self._at
-        self._file.seek(self._offset + self._at)
-        data = self._file.read(left if size < 0 else min(size, left))
-        self._at += len(data)
+        remaining_bytes = self._size - self._position
+        self._file.seek(self._offset + self._position)
+        data = self._file.read(remaining_bytes if size < 0 else min(size, remaining_bytes))
+        self._position += len(data)
         return data
 
     def close(self) -> None:
-        self._opened.close()
+        self._open_files.close()
         super().close()

@@ -1,5 +1,4 @@
-"""The files with frozen arrays, which the checkpoints of a job share: how we know that one is
-valid, and when it may go.
+"""Verifies and removes the files with frozen arrays, which the checkpoints of a job share.
 
 A damaged one ruins all checkpoints that need it. So each generation reads it once in full, and
 after that, every check reads the next slice. A note beside the file says how far the checks have
@@ -29,7 +28,8 @@ from keepstep.state.tree import StateError
 from workers.storage.folders import CHUNK, LocalFolder, RemoteFolder, open_folder, read_small_file
 from workers.storage.owner import read_owner
 
-# A checkpoint checks two: one before it refers to the file, and one when it is read back.
+# The slices of a file. A checkpoint checks two: one before it refers to the file, and one when it
+# is read back.
 SLICES = 32
 NOTE = ".checked"  # suffix of the note, which has [its attempt and generation, the next slice]
 
@@ -39,45 +39,61 @@ class FrozenFiles:
 
     def __init__(self, url: str) -> None:
         self.folder = open_folder(frozen_url(url))
-        self._reader = url.rpartition(".a")[2]
+        # The folder's name ends with its attempt and generation, after ".a".
+        self._generation_id = url.rpartition(".a")[2]
 
     def check(self, file: FileEntry, report: Callable[[int], None] = lambda size: None) -> None:
-        """Verify the file or its next slice, and ``report`` the bytes of each piece.
+        """Verify the whole file if this generation has not done so yet, else only its next slice.
 
-        Raises StateError, OSError.
+        Calls ``report`` with the size in bytes of each piece that it has read. Raises StateError,
+        OSError.
         """
-        turn = self._turn(file)
-        blocks = -(-(file.bytes - file.index_bytes) // BLOCK)
-        if turn is None:
-            first = 0
-            last = blocks
-            next_turn = 0
+        slice_number = self._read_next_slice_number(file)
+        data_bytes = file.bytes - file.index_bytes
+        block_count = (data_bytes + BLOCK - 1) // BLOCK
+        if slice_number is None:
+            first_block = 0
+            end_block = block_count
+            next_slice_number = 0
         else:
-            first = blocks * turn // SLICES
-            last = blocks * (turn + 1) // SLICES
-            next_turn = (turn + 1) % SLICES
+            first_block = block_count * slice_number // SLICES
+            end_block = block_count * (slice_number + 1) // SLICES
+            next_slice_number = (slice_number + 1) % SLICES
         try:
-            self._read(file, first * BLOCK, last * BLOCK, report)
+            self._verify_range(file, first_block * BLOCK, end_block * BLOCK, report)
         except (StateError, OSError):
             self.distrust(file)
             raise
-        # A full disk must not keep old checkpoints from being removed.
+        # The note is optional: a full disk must not keep old checkpoints from being removed.
         with suppress(StateError, OSError):
-            self.folder.write(file.name + NOTE, [json.dumps([self._reader, next_turn]).encode()])
+            self.folder.write(
+                file.name + NOTE, [json.dumps([self._generation_id, next_slice_number]).encode()]
+            )
 
     def distrust(self, file: FileEntry) -> None:
         """Make the next check read the whole file."""
         with suppress(StateError, OSError):
             self.folder.remove(file.name + NOTE)
 
-    def _turn(self, file: FileEntry) -> int | None:
-        """Return the next slice, or None if this generation has not read the whole file."""
+    def _read_next_slice_number(self, file: FileEntry) -> int | None:
+        """Return the slice to check next, according to the note beside the file.
+
+        Returns None if the note is missing, malformed or from another generation.
+        """
         with suppress(StateError, OSError, ValueError, TypeError, RecursionError):
-            reader, turn = json.loads(read_small_file(self.folder, file.name + NOTE))
-            return range(SLICES).index(turn) if reader == self._reader else None
+            note = read_small_file(self.folder, file.name + NOTE)
+            generation_id, slice_number = json.loads(note)
+            if generation_id == self._generation_id:
+                return range(SLICES).index(slice_number)  # ValueError if it is no slice's number
         return None
 
-    def _read(self, file: FileEntry, start: int, end: int, report: Callable[[int], None]) -> None:
+    def _verify_range(
+        self, file: FileEntry, start: int, end: int, report: Callable[[int], None]
+    ) -> None:
+        """Compare the bytes from ``start`` to ``end`` with the checksums in the file's index.
+
+        The index is at the end of the file. Raises StateError if the file is missing or damaged.
+        """
         stored_bytes = self.folder.size(file.name)
         if stored_bytes is None:
             raise StateError(f"{file.name} is missing")
@@ -88,28 +104,30 @@ class FrozenFiles:
             if isinstance(self.folder, LocalFolder):
                 with suppress(OSError):
                     os.posix_fadvise(content.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
-            index = file.bytes - file.index_bytes
-            content.seek(index)
-            sums = parse_index(file, content.read(file.index_bytes)).sums
+            index_start = file.bytes - file.index_bytes
+            content.seek(index_start)
+            checksums = parse_index(file, content.read(file.index_bytes)).sums
             content.seek(start)
-            for at in range(start, min(end, index), CHUNK):
-                size = min(CHUNK, end - at, index - at)
+            for offset in range(start, min(end, index_start), CHUNK):
+                size = min(CHUNK, end - offset, index_start - offset)
                 data = content.read(size)
-                if len(data) != size or not matches_checksums(memoryview(data), sums, at):
+                if len(data) != size or not matches_checksums(memoryview(data), checksums, offset):
                     raise checksum_error(file.name)
                 report(size)
 
 
 def frozen_url(checkpoint_url: str) -> str:
-    return f"{checkpoint_url.rstrip('/').rpartition('/')[0] or '.'}/{FROZEN}"
+    """Return the URL of the folder of frozen files, which is beside the checkpoint's folder."""
+    parent_url, _, _ = checkpoint_url.rstrip("/").rpartition("/")
+    return f"{parent_url or '.'}/{FROZEN}"
 
 
 def remove_unneeded(storage_url: str, attempt: int) -> None:
     """Delete the frozen files that no checkpoint needs.
 
-    Does nothing while one may be in progress, or once ``attempt`` is replaced. A writer has a file
-    in its checkpoint's folder before it looks for a frozen one, so we see every write that counts
-    on one. The caller starts no write meanwhile. Raises OSError.
+    Does nothing while a checkpoint may be in progress, or once a later attempt owns the job's
+    folder. A writer puts a file into its checkpoint's folder before it looks for a frozen file, so
+    we see every write that relies on one. The caller must start no write meanwhile. Raises OSError.
     """
     root = open_folder(storage_url).child(FOLDER)
     names = [file.name for file in root.child(FROZEN).files()]
@@ -122,6 +140,7 @@ def remove_unneeded(storage_url: str, attempt: int) -> None:
     if needed is None:
         return
     for name in names:
+        # Check the owner before each removal, because a successor may have begun to write.
         if name.removesuffix(NOTE) not in needed and read_owner(storage_url) == owner:
             root.child(FROZEN).remove(name)
 
@@ -135,11 +154,12 @@ def _list_needed_files(root: LocalFolder | RemoteFolder) -> set[str] | None:
     needed: set[str] = set()
     for name in root.folders():
         if parse_folder_name(name) is None and root.child(name).size(MANIFEST) is None:
-            continue
+            continue  # not a checkpoint
         try:
             data = read_small_file(root.child(name), MANIFEST, LARGEST_MANIFEST)
             needed.update(file.name for file in parse_manifest(data).files)
         except (FileNotFoundError, StateError):
-            # In progress, too new, or damaged: retention removes that one in its turn.
+            # This checkpoint is in progress, damaged, or from a newer KeepStep. Retention will
+            # remove it in time.
             return None
     return needed

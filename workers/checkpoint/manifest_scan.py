@@ -47,9 +47,10 @@ _FIELD_OR_FILE = re.compile(
 
 
 def scan_manifest(folder: CheckpointFolder) -> tuple[CheckpointManifest, int]:
-    """Return a manifest and its size in bytes.
+    """Read a manifest with little memory, and return it with its size in bytes.
 
-    A large one lacks nodes, trees and the places of indexes. Raises StateError, OSError.
+    A large one is only scanned, so the result lacks its nodes, its trees and the places of the
+    files' indexes. Raises StateError, OSError.
     """
     with folder.open(MANIFEST) as file:
         size = file.seek(0, os.SEEK_END)
@@ -67,13 +68,17 @@ def scan_manifest(folder: CheckpointFolder) -> tuple[CheckpointManifest, int]:
 
 
 def _read_chunks(file: RawIOBase | BinaryIO, size: int) -> Iterator[bytes]:
+    """Yield the next ``size`` bytes of the file, or fewer if it ends."""
     while size and (chunk := file.read(min(size, _CHUNK))):
         size -= len(chunk)
         yield chunk
 
 
 def _read_body(file: RawIOBase | BinaryIO, size: int) -> Iterator[bytes]:
-    """Yield the text that the checksum covers. Raises StateError at the end if that is wrong."""
+    """Yield the manifest's JSON without its envelope, ``{"xxh3":"...","manifest":`` and ``}``.
+
+    ``size`` is that of the whole file. Raises StateError at the end if the checksum is wrong.
+    """
     start = b"".join(_read_chunks(file, _OPENING_BYTES))
     if not start.lstrip().startswith(b"{"):
         raise ValueError("it is not a JSON object")
@@ -87,22 +92,26 @@ def _read_body(file: RawIOBase | BinaryIO, size: int) -> Iterator[bytes]:
     for chunk in _read_chunks(file, size - _OPENING_BYTES - len(_CLOSING)):
         digest.update(chunk)
         yield chunk
-    if digest.hexdigest() != opening[1].decode() or file.read(len(_CLOSING)) != _CLOSING:
+    expected_checksum = opening[1].decode()
+    if digest.hexdigest() != expected_checksum or file.read(len(_CLOSING)) != _CLOSING:
         raise StateError(CHANGED_MANIFEST)
 
 
 def _find_matches(chunks: Iterable[bytes]) -> Iterator[re.Match[bytes]]:
+    """Yield each field and file entry in a manifest's text, even if it spans two chunks."""
     text = b""
     for chunk in chunks:
         text += chunk
-        end = 0
+        last_match_end = 0
         for match in _FIELD_OR_FILE.finditer(text):
-            end = match.end()
+            last_match_end = match.end()
             yield match
-        text = text[max(end, len(text) - _LONGEST_MATCH) :]
+        # Keep only the tail in which a match may have begun.
+        text = text[max(last_match_end, len(text) - _LONGEST_MATCH) :]
 
 
 def _build_manifest(matches: Iterable[re.Match[bytes]]) -> CheckpointManifest:
+    """Assemble a manifest from the matches of ``_FIELD_OR_FILE``, and validate it."""
     fields: dict[str, Any] = {}
     files = []
     for match in matches:
@@ -111,12 +120,13 @@ def _build_manifest(matches: Iterable[re.Match[bytes]]) -> CheckpointManifest:
                 FileEntry(match["name"].decode(), int(match["bytes"]), match["xxh3"].decode())
             )
             check_file_count(len(files))
-        elif (name := match["field"].decode()) in fields:
+            continue
+        name = match["field"].decode()
+        if name in fields:
             raise ValueError(f"it has {name} twice")
-        else:
-            fields[name] = json.loads(match["value"])
+        fields[name] = json.loads(match["value"])
     check_format(fields["format"])
-    # Format 1 has this in its trees, so we leave the check to the nodes.
+    # Format 1 has "elastic" in its trees, which we skip. So allow it, and let the nodes check.
     fields.setdefault("elastic", True)
     manifest = CheckpointManifest(**fields, nodes=[], files=files)
     check_plausible(manifest)

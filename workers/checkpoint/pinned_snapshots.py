@@ -31,32 +31,38 @@ class UnusableSnapshot(StateError):
 
 
 class PinnedPart:
-    """One part of a slot.
+    """The rank-local or the replicated part of a snapshot that is pinned for a checkpoint.
 
-    The description in ``slot`` is verified, but its arrays only through ``pieces``. Raises
-    UnusableSnapshot.
+    The constructor verifies the description in ``slot``. The arrays are verified only when they are
+    read through ``pieces``. Both raise UnusableSnapshot.
     """
 
     def __init__(self, slot: SlotSection, checksum: int, shm: Path, rank: int, step: int) -> None:
         self.slot = slot
-        self._snapshot = (shm, rank, step)
+        self._shm = shm
+        self._rank = rank
+        self._step = step
         if xxhash.xxh3_64_intdigest(slot.text) != checksum:
-            raise self._damaged()
-        # Of the arrays that this slot stores.
-        self.extents = read_extents(self._read, len(slot.image))
+            raise self._invalidate_and_build_error()
+        # The (start, end) in the slot's image of each array that it stores, by path.
+        self.extents = read_extents(self._read_verified, len(slot.image))
 
     def pieces(self, path: str) -> Iterator[memoryview]:
         """Yield the bytes of an array."""
         start, end = self.extents[path]
-        return (self._read(at, min(PIECE_BYTES, end - at)) for at in range(start, end, PIECE_BYTES))
+        return (
+            self._read_verified(offset, min(PIECE_BYTES, end - offset))
+            for offset in range(start, end, PIECE_BYTES)
+        )
 
-    def _read(self, start: int, size: int) -> memoryview:
+    def _read_verified(self, start: int, size: int) -> memoryview:
         if not self.slot.is_range_valid(start, size):
-            raise self._damaged()
+            raise self._invalidate_and_build_error()
         return self.slot.image[start : start + size]
 
-    def _damaged(self) -> UnusableSnapshot:
-        if not invalidate_snapshot(*self._snapshot):
+    def _invalidate_and_build_error(self) -> UnusableSnapshot:
+        """After a wrong checksum, mark the snapshot as invalid, and return the error to raise."""
+        if not invalidate_snapshot(self._shm, self._rank, self._step):
             return UnusableSnapshot(f"the {self.slot.name} was overwritten while it was read")
         remedy = "KeepStep will not use it. If this happens again, test this node's memory"
         return UnusableSnapshot(
@@ -74,17 +80,19 @@ def open_pinned(
     Raises UnusableSnapshot if one is missing or damaged, or is overwritten meanwhile.
     """
     with ExitStack() as stack:
-        with _blaming_the_snapshot():
+        with _raise_as_unusable_snapshot():
             slots = {
-                rank: _parts(stack.enter_context(open_slot(shm, rank, step)), shm, rank, step)
+                rank: _open_parts(stack.enter_context(open_slot(shm, rank, step)), shm, rank, step)
                 for rank in ranks
             }
         yield slots
-        with _blaming_the_snapshot():
+        with _raise_as_unusable_snapshot():
+            # Closing a slot checks that it was not overwritten meanwhile.
             stack.close()
 
 
-def _parts(slot: SlotView, shm: Path, rank: int, step: int) -> dict[SectionKind, PinnedPart]:
+def _open_parts(slot: SlotView, shm: Path, rank: int, step: int) -> dict[SectionKind, PinnedPart]:
+    """Return both parts of a rank's open slot, checked against the checksums in its header."""
     for _, _, _, header in iter_headers(shm, [rank]):
         if header.complete and header.step == step:
             return {
@@ -95,7 +103,7 @@ def _parts(slot: SlotView, shm: Path, rank: int, step: int) -> dict[SectionKind,
 
 
 @contextmanager
-def _blaming_the_snapshot() -> Iterator[None]:
+def _raise_as_unusable_snapshot() -> Iterator[None]:
     try:
         yield
     except StateError as error:

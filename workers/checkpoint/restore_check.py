@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from keepstep.snapshot.checkpoints.contents import CheckpointContents, FileExtent
 from keepstep.snapshot.formats.slots import SectionKind
@@ -21,7 +22,25 @@ from workers.checkpoint.catalog import check_ranks, open_contents, read_manifest
 from workers.checkpoint.external_checkpoints import open_checkpoint
 from workers.checkpoint.pinned_snapshots import PinnedPart, UnusableSnapshot, open_pinned
 
-PinnedSlots = Mapping[int, Mapping[SectionKind, PinnedPart]]
+PinnedSlots = Mapping[int, Mapping[SectionKind, PinnedPart]]  # by rank, then by part
+
+
+class _ArraySpan(NamedTuple):
+    """The bytes of a file that hold an array."""
+
+    start: int
+    end: int
+    path: str
+
+
+class _ArrayPiece(NamedTuple):
+    """``block[start:end]`` holds the bytes of the array ``path`` from ``offset_in_array`` on."""
+
+    path: str
+    offset_in_array: int
+    block: bytes
+    start: int
+    end: int
 
 
 def try_restoring_share(
@@ -32,98 +51,108 @@ def try_restoring_share(
     world_size: int,
     abandoned: threading.Event,
 ) -> bool:
-    """Test the own state of ``ranks``, and the shared arrays that their node has written.
+    """Test the rank-local state of ``ranks``, and the replicated arrays that their node wrote.
 
-    Return whether the snapshots were still there. Raises StateError if a restart would fail or get
-    other bytes, InterruptedError once ``abandoned`` is set, and the errors of storage.
+    Returns True if it could compare them with the snapshots, False if it could verify only
+    checksums. Raises StateError if a restart would fail or get other bytes, InterruptedError once
+    ``abandoned`` is set, and the errors of storage.
     """
     folder = open_checkpoint(url)
     manifest, _ = read_manifest(folder)
     check_ranks(manifest, world_size)
     contents = open_contents(folder, manifest)
-    parts = [
-        *((rank, SectionKind.SHARED) for rank in ranks[:1]),
-        *((rank, SectionKind.OWN) for rank in ranks),
-    ]
+    # The replicated part is equal on all ranks, so the first one stands for all.
+    parts = [(rank, SectionKind.SHARED) for rank in ranks[:1]]
+    parts += [(rank, SectionKind.OWN) for rank in ranks]
     with suppress(UnusableSnapshot), open_pinned(shm, ranks, step) as slots:
         for rank, part in parts:
-            _compare(contents, rank, part, slots, abandoned)
+            _compare_with_snapshot(contents, rank, part, slots, abandoned)
         return True
+    # The snapshots are gone or damaged. Reading the files still verifies their checksums.
     for rank, part in parts:
-        for _ in _stream_blocks(contents, _arrays(contents, rank, part), abandoned):
+        for _ in _stream_array_pieces(
+            contents, _list_arrays_to_test(contents, rank, part), abandoned
+        ):
             pass
     return False
 
 
-def _arrays(contents: CheckpointContents, rank: int, part: SectionKind) -> dict[str, FileExtent]:
+def _list_arrays_to_test(
+    contents: CheckpointContents, rank: int, part: SectionKind
+) -> dict[str, FileExtent]:
     """Return the arrays of a part that the node of ``rank`` must test."""
     extents = contents.extents(rank, part)
     manifest = contents.manifest
     if part is SectionKind.OWN:
         return extents
+    # The nodes split the replicated arrays, and each tests the files that it has written.
     node = next((index for index, ranks in enumerate(manifest.nodes) if rank in ranks), None)
-    written = {file.name for file in manifest.files if file.node == node}
-    return {path: extent for path, extent in extents.items() if extent.file in written}
+    written_files = {file.name for file in manifest.files if file.node == node}
+    return {path: extent for path, extent in extents.items() if extent.file in written_files}
 
 
-def _compare(
+def _compare_with_snapshot(
     contents: CheckpointContents,
     rank: int,
     part: SectionKind,
     slots: PinnedSlots,
     abandoned: threading.Event,
 ) -> None:
-    def differs(path: str) -> StateError:
+    """Raise StateError if a part of a rank's state in the checkpoint differs from its snapshot."""
+
+    def build_error(what: str) -> StateError:
         return StateError(
-            f"rank {rank}: {path} differs from the snapshot of step {contents.manifest.step}"
+            f"rank {rank}: {what} differs from the snapshot of step {contents.manifest.step}"
         )
 
     if contents.tree(rank, part) != slots[rank][part].slot.tree:
-        raise differs(f"the description of its {part} state")
-    if part is SectionKind.SHARED:
-        pinned = [parts[part] for parts in slots.values()]
+        raise build_error(f"the description of its {part} state")
+    if part is SectionKind.SHARED:  # its arrays are spread over the slots of the node's ranks
+        pinned_parts = [parts[part] for parts in slots.values()]
     else:
-        pinned = [slots[rank][part]]
-    holders = {path: holder for holder in pinned for path in holder.slot.arrays}
-    arrays = _arrays(contents, rank, part)
-    for path, at, data, start, end in _stream_blocks(contents, arrays, abandoned):
-        slot = holders[path].slot
-        # Compares without a copy.
-        if not data.startswith(slot.arrays[path][at : at + end - start], start):
-            # Raises if the snapshot is to blame.
-            for _ in holders[path].pieces(slot.tied.get(path, path)):
+        pinned_parts = [slots[rank][part]]
+    part_by_path = {path: pinned for pinned in pinned_parts for path in pinned.slot.arrays}
+    arrays = _list_arrays_to_test(contents, rank, part)
+    for path, offset, block, start, end in _stream_array_pieces(contents, arrays, abandoned):
+        slot = part_by_path[path].slot
+        # ``startswith`` compares without a copy.
+        if not block.startswith(slot.arrays[path][offset : offset + end - start], start):
+            # Reading the pieces raises UnusableSnapshot if the snapshot is the damaged one.
+            for _ in part_by_path[path].pieces(slot.tied.get(path, path)):
                 pass
-            raise differs(path)
+            raise build_error(path)
 
 
-def _stream_blocks(
+def _stream_array_pieces(
     contents: CheckpointContents, arrays: Mapping[str, FileExtent], abandoned: threading.Event
-) -> Iterator[tuple[str, int, bytes, int, int]]:
-    """Read each file once.
+) -> Iterator[_ArrayPiece]:
+    """Read each file once, block by block, and yield the pieces of ``arrays`` in each block.
 
-    Yield (path, offset in the array, a verified block, start and end of the array's piece in it).
+    The blocks are verified. Raises InterruptedError once ``abandoned`` is set.
     """
     for file in dict.fromkeys(extent.file for extent in arrays.values()):
-        waiting = deque(
-            sorted(
-                (at.start, at.start + at.size, path)
-                for path, at in arrays.items()
-                if at.file == file
-            )
-        )
-        begun: list[tuple[int, int, str]] = []
-        first = 0
-        for chunk in contents.chunks(FileExtent(file, 0, max(end for _, end, _ in waiting))):
+        spans = [
+            _ArraySpan(extent.start, extent.start + extent.size, path)
+            for path, extent in arrays.items()
+            if extent.file == file
+        ]
+        upcoming_spans = deque(sorted(spans))
+        spans_in_block: list[_ArraySpan] = []
+        block_start = 0
+        for chunk in contents.chunks(FileExtent(file, 0, max(span.end for span in spans))):
             if abandoned.is_set():
                 raise InterruptedError("the test was canceled")
-            data = bytes(chunk)
-            stop = first + len(chunk)
-            while waiting and waiting[0][0] < stop:
-                begun.append(waiting.popleft())
-            for start, end, path in begun:
-                offset_in_array = max(first - start, 0)
-                start_in_block = max(start - first, 0)
-                end_in_block = min(end, stop) - first
-                yield path, offset_in_array, data, start_in_block, end_in_block
-            begun = [array for array in begun if array[1] > stop]
-            first = stop
+            block = bytes(chunk)
+            block_end = block_start + len(chunk)
+            while upcoming_spans and upcoming_spans[0].start < block_end:
+                spans_in_block.append(upcoming_spans.popleft())
+            for span in spans_in_block:
+                yield _ArrayPiece(
+                    span.path,
+                    offset_in_array=max(block_start - span.start, 0),
+                    block=block,
+                    start=max(span.start - block_start, 0),
+                    end=min(span.end, block_end) - block_start,
+                )
+            spans_in_block = [span for span in spans_in_block if span.end > block_end]
+            block_start = block_end

@@ -1,5 +1,7 @@
 """Carries the sketches of the step after a checkpoint from a node's memory to storage and back.
 
+A sketch is a rank's small summary of a step. A resumed rank repeats that step and compares.
+
 Each node adds one file to the checkpoint's folder. The manifest does not list it, so the checkpoint
 is valid without it.
 """
@@ -20,17 +22,18 @@ PREFIX = "sketches-"  # the node's first rank follows
 _SIZE = struct.Struct("<I")  # before each rank's sketch; 0: it has none
 
 
-def store_sketches(shm: Path, url: str, step: int, ranks: Sequence[int], stored: int) -> int:
-    """Write the sketches that follow ``step``, if there are more than ``stored``.
+def store_sketches(shm: Path, url: str, step: int, ranks: Sequence[int], stored_count: int) -> int:
+    """Add the ranks' sketches of the step after ``step`` to the checkpoint at ``url``.
 
-    Return their number. Raises StateError, OSError.
+    ``stored_count`` sketches are there already, so it writes only if more ranks have one now.
+    Returns how many are stored afterward. Raises StateError, OSError.
     """
     sketches = [read_sketches(shm, rank).get(step) for rank in ranks]
     count = len(ranks) - sketches.count(None)
-    if count <= stored:
-        return stored
+    if count <= stored_count:
+        return stored_count
     folder = open_folder(url)
-    # In an object store, a write would bring the folder back.
+    # Check that the checkpoint still exists: in an object store, a write would recreate its folder.
     if folder.size(rank_file(ranks[0])) is None:
         raise FileNotFoundError(f"{url} was removed")
     packed = [sketch.pack() if sketch else b"" for sketch in sketches]
@@ -41,7 +44,7 @@ def store_sketches(shm: Path, url: str, step: int, ranks: Sequence[int], stored:
 
 
 def deliver_sketches(url: str, shm: Path, ranks: Sequence[int]) -> None:
-    """Give each rank its sketch.
+    """Copy each rank's sketch from the checkpoint at ``url`` into the node's shared memory.
 
     The rank checks whether it fits the restored state. Raises StateError, OSError, struct.error.
     """

@@ -28,47 +28,58 @@ from keepstep.snapshot.formats.slots import (
 )
 from keepstep.snapshot.reading.remote_shards import SHARED_FILE
 
+_LENGTH_BYTES = 8  # an image begins with the length of its JSON header
 
-def assign_old_ranks(ranks: Sequence[int], world_size: int, saved_by: int) -> list[int]:
-    """Return which of the ``saved_by`` old ranks the node of ``ranks`` keeps.
 
-    Each has one node, which probably needs most of it.
+def assign_old_ranks(ranks: Sequence[int], world_size: int, old_world_size: int) -> list[int]:
+    """Return the old ranks whose state the node with the new ``ranks`` stages.
+
+    The checkpoint was saved by ``old_world_size`` ranks. They are spread in order over the
+    ``world_size`` new ones, so each goes to one node, which probably needs most of its state.
     """
 
     def first_old_rank(rank: int) -> int:
-        return -(-rank * saved_by // world_size)  # rounded up
+        return (rank * old_world_size + world_size - 1) // world_size  # rounded up
 
     return [old for rank in ranks for old in range(first_old_rank(rank), first_old_rank(rank + 1))]
 
 
-def size_of_share(contents: CheckpointContents, share: Sequence[int]) -> int:
+def size_of_share(contents: CheckpointContents, old_ranks: Sequence[int]) -> int:
     """Return about how many bytes ``write_staged`` takes. Raises StateError and OSError."""
-    return sum(file.bytes for part in _parts(share) for file in contents.files(*part))
+    return sum(
+        file.bytes for rank, part in _list_parts(old_ranks) for file in contents.files(rank, part)
+    )
 
 
 def write_staged(
     contents: CheckpointContents,
-    share: Sequence[int],
+    old_ranks: Sequence[int],
     folder: Path,
     abandoned: threading.Event | None,
 ) -> None:
-    """Write and verify the files. Raises StateError and OSError, also once ``abandoned`` is set."""
+    """Write the replicated part and the rank-local parts of ``old_ranks`` as slot files.
+
+    A slot file has a header, the image of the arrays, and a text with checksums and description.
+    The data is verified as it is read. Raises StateError and OSError, also once ``abandoned`` is
+    set.
+    """
     manifest = contents.manifest
-    for rank, part in _parts(share):
+    for rank, part in _list_parts(old_ranks):
         tree = contents.tree(rank, part)
-        sums = RunningChecksums()
+        checksums = RunningChecksums()
         path = folder / SHARED_FILE if part is SectionKind.SHARED else slot_path(folder, rank, 0)
         with open(path, "wb") as out:
-            out.seek(HEADER)
-            for chunk in _image(contents, rank, part):
+            out.seek(HEADER)  # the header comes last, because it needs the sizes
+            for chunk in _stream_image(contents, rank, part):
                 if abandoned is not None and abandoned.is_set():
                     raise InterruptedError("the copy was canceled")
-                sums.add(chunk)
+                checksums.add(chunk)
                 out.write(chunk)
-            size = out.tell() - HEADER
-            # The skeleton has its scalars already, so it passes as a single one.
+            image_bytes = out.tell() - HEADER
+            # A slot stores scalars apart from its skeleton, but a checkpoint's skeleton includes
+            # them. So store that as scalar 0 of a skeleton that only refers to it.
             description = {"skeleton": {"v": 0}, "scalars": [tree.skeleton], "leaves": tree.leaves}
-            text = sums.sums() + json.dumps(description).encode()
+            text = checksums.sums() + json.dumps(description).encode()
             out.write(text)
             header = replace(NOTHING, rank=rank, world_size=manifest.world_size, step=manifest.step)
             checksum = xxhash.xxh3_64_intdigest(text)
@@ -76,44 +87,51 @@ def write_staged(
                 header = replace(
                     header,
                     state=COMPLETE,
-                    shared_arrays=size,
+                    shared_arrays=image_bytes,
                     shared_text=len(text),
                     shared_xxh3=checksum,
                 )
             else:
                 header = replace(
-                    header, state=OWN_ONLY, own_arrays=size, own_text=len(text), own_xxh3=checksum
+                    header,
+                    state=OWN_ONLY,
+                    own_arrays=image_bytes,
+                    own_text=len(text),
+                    own_xxh3=checksum,
                 )
             out.seek(0)
             out.write(header.pack())
 
 
-def _parts(share: Sequence[int]) -> list[tuple[int, SectionKind]]:
-    return [(0, SectionKind.SHARED), *((rank, SectionKind.OWN) for rank in share)]
+def _list_parts(old_ranks: Sequence[int]) -> list[tuple[int, SectionKind]]:
+    """Return (rank, part) for each file to stage. Rank 0 stands for the replicated part."""
+    return [(0, SectionKind.SHARED), *((rank, SectionKind.OWN) for rank in old_ranks)]
 
 
-def _image(
+def _stream_image(
     contents: CheckpointContents, rank: int, part: SectionKind
 ) -> Iterator[bytes | memoryview]:
-    files = [
+    """Yield the image of a part: a JSON header with each array's offsets, then the files' data.
+
+    The header and each file are padded to a multiple of ALIGN bytes.
+    """
+    data_extents = [  # each file without the index at its end
         FileExtent(file.name, 0, file.bytes - file.index_bytes)
         for file in contents.files(rank, part)
     ]
-    starts = {}
-    end = 0
-    for file in files:
-        starts[file.file] = end
-        padding = -file.size % ALIGN
-        end += file.size + padding
-    places = {
-        path: (starts[at.file] + at.start, at.size)
-        for path, at in contents.extents(rank, part).items()
-    }
-    text = json.dumps(
-        {path: {"data_offsets": [start, start + size]} for path, (start, size) in places.items()}
-    ).encode()
-    text += b" " * (-(8 + len(text)) % ALIGN)
-    yield len(text).to_bytes(8, "little") + text
-    for file in files:
-        yield from contents.chunks(file)
-        yield bytes(-file.size % ALIGN)
+    start_by_file = {}
+    next_start = 0
+    for extent in data_extents:
+        start_by_file[extent.file] = next_start
+        padding = -extent.size % ALIGN
+        next_start += extent.size + padding
+    arrays = {}
+    for path, extent in contents.extents(rank, part).items():
+        start = start_by_file[extent.file] + extent.start
+        arrays[path] = {"data_offsets": [start, start + extent.size]}
+    header = json.dumps(arrays).encode()
+    header += b" " * (-(_LENGTH_BYTES + len(header)) % ALIGN)
+    yield len(header).to_bytes(_LENGTH_BYTES, "little") + header
+    for extent in data_extents:
+        yield from contents.chunks(extent)
+        yield bytes(-extent.size % ALIGN)

@@ -14,11 +14,15 @@ from workers.checkpoint.sketches import has_sketches
 from workers.contract.agent_messages import CatalogEntry
 from workers.storage.folders import open_folder
 
-_KEPT = re.compile(r"kept-step-(\d{1,12})")
+_KEPT_MARK = re.compile(r"kept-step-(\d{1,12})")
 
 
 def find_base(storage_url: str, newest: CheckpointRef) -> CatalogEntry | None:
-    """Return the base checkpoint that was written after ``newest``, if it is complete."""
+    """Return the base checkpoint that belongs to ``newest``, or None if there is no complete one.
+
+    It holds an earlier step of the same generation, from which a restart repeats steps to verify
+    its resume. That takes its sketches too.
+    """
     root = open_folder(storage_url).child(FOLDER)
     for name in root.folders():
         parsed = parse_base_name(name)
@@ -38,14 +42,18 @@ def remove_bases(storage_url: str, attempt: int, generation: int) -> None:
     root = open_folder(storage_url).child(FOLDER)
     for name in root.folders():
         parsed = parse_base_name(name)
-        if parsed and parsed[1:] < (attempt, generation):
-            root.child(name).remove(MANIFEST)
+        if parsed is None:
+            continue
+        _, base_attempt, base_generation = parsed
+        if (base_attempt, base_generation) < (attempt, generation):
+            root.child(name).remove(MANIFEST)  # first, so that no reader uses half of it
             root.child(name).remove_all()
 
 
 def mark_kept(storage_url: str, step: int) -> None:
-    """Tell later attempts, and users who look into the folder, why the checkpoint of ``step``
-    stays.
+    """Write a mark that keeps the checkpoint of ``step``, because the resume after it differed.
+
+    Later attempts read its name. Its text is for users who look into the folder.
     """
     text = (
         f"KeepStep keeps the checkpoint of step {step}, because the resume after it differed. "
@@ -55,7 +63,8 @@ def mark_kept(storage_url: str, step: int) -> None:
 
 
 def list_kept_steps(storage_url: str) -> frozenset[int]:
+    """Return the steps whose checkpoints ``mark_kept`` has marked."""
     matches = (
-        _KEPT.fullmatch(file.name) for file in open_folder(storage_url).child(FOLDER).files()
+        _KEPT_MARK.fullmatch(file.name) for file in open_folder(storage_url).child(FOLDER).files()
     )
     return frozenset(int(match[1]) for match in matches if match)

@@ -61,7 +61,7 @@ from workers.system.background import start_thread
 SAMPLE_BYTES = 16_384  # of each array; an update with NaN gradients fills whole arrays
 RUINED_SHARE = 0.1  # of all bytes; smaller arrays may use NaN for "no value yet"
 # Element type -> bytes, and the bits of infinity. Without the sign, all larger patterns are NaN.
-_INFINITY = {
+_WIDTH_AND_INFINITY = {
     "F64": (8, 0x7FF << 52),
     "F32": (4, 0xFF << 23),
     "F16": (2, 0x1F << 10),
@@ -71,7 +71,7 @@ _INFINITY = {
 
 MOST_SHARED_FILES = 64  # every node of a restart opens all of them
 MOST_THREADS = 8  # files that a node writes at once
-# Of a file's arrays; less is not worth a file of its own.
+# A file's frozen arrays get a file of their own only from this size and this share of its bytes.
 MIN_FROZEN_BYTES = 8 << 20
 MIN_FROZEN_SHARE = 0.1
 # (bytes written, total bytes); an exception from it aborts the write.
@@ -95,10 +95,14 @@ class _PlannedFile:
 
     @property
     def stage_specs(self) -> list[LeafSpec]:
-        """The arrays of the current stage. NaN in an earlier trial does not ruin it."""
+        """The arrays of the job's current training stage, without those kept from earlier ones.
+
+        NaN in an earlier trial does not ruin the current one.
+        """
         return [spec for spec in self.specs if STAGES not in spec.path]
 
     def nan_bytes(self) -> int:
+        """Return the total size of the current stage's arrays that have a NaN near their start."""
         return nan_bytes(
             self.stage_specs,
             {spec.path: self.holders[spec.path].slot.arrays[spec.path] for spec in self.specs},
@@ -117,10 +121,11 @@ def write_share(
     progress: ProgressCallback = lambda written, total: None,
     is_base: bool = False,
 ) -> NodeShare:
-    """Write this node's share of the checkpoint of ``step``.
+    """Write this node's share of the checkpoint of ``step``, and describe it for the commit.
 
-    The slots of its ``ranks`` must be pinned at that step. Raises UnusableSnapshot, StateError
-    (storage full, already committed), OSError.
+    The share has the rank-local state of ``ranks`` and some of the replicated arrays. The slots of
+    ``ranks`` must be pinned at that step. Raises UnusableSnapshot, StateError (storage full,
+    already committed), OSError.
     """
     folder = (
         open_folder(storage_url)
@@ -132,72 +137,89 @@ def write_share(
             f"{folder.url} is committed already; KeepStep never overwrites a checkpoint"
         )
     with open_pinned(shm, ranks, step) as slots:
-        shared = [slots[rank][SectionKind.SHARED] for rank in ranks]
-        own = [slots[rank][SectionKind.OWN] for rank in ranks]
-        tree = shared[0].slot.tree
-        tied = {path: first for part in shared for path, first in part.slot.tied.items()}
-        for rank, part in zip(ranks, shared, strict=True):
-            if part.slot.tree != tree:
-                raise StateError(
-                    f"step {step}: ranks {ranks[0]} and {rank} differ in state that must be the "
-                    "same on all ranks"
-                )
-        listed = {path for part in own for path in part.slot.frozen}
-        files = _shared_files(shared, tied, listed, node_index, node_count)
-        files += [_plan_rank_file(rank, part) for rank, part in zip(ranks, own, strict=True)]
-        entries = _write_all(folder, FrozenFiles(folder.url), files, node_index, progress)
-        nan = sum(file.nan_bytes() for file in files)
-        trees = [part.slot.tree for part in own]
-        replica = xxhash.xxh3_64_hexdigest(b"".join(part.slot.sums for part in shared))
-    agreed = xxhash.xxh3_64_hexdigest(json.dumps([vars(tree), sorted(tied.items())]).encode())
-    digested = all(
-        any((d.generation, d.step) == (generation, step) for d in read_digests(shm, rank))
-        for rank in ranks
-    )
-    is_separate = any(REPLICA in json.dumps(each.skeleton) for each in trees)  # in any stage
+        shared_parts = [slots[rank][SectionKind.SHARED] for rank in ranks]
+        own_parts = [slots[rank][SectionKind.OWN] for rank in ranks]
+        shared_tree = shared_parts[0].slot.tree
+        # Arrays that share their memory with another one, which alone is stored.
+        tied = {path: first for part in shared_parts for path, first in part.slot.tied.items()}
+        _check_equal_trees(shared_parts, ranks, step)
+        frozen_paths = {path for part in own_parts for path in part.slot.frozen}
+        files = _plan_shared_files(shared_parts, tied, frozen_paths, node_index, node_count)
+        files += [_plan_rank_file(rank, part) for rank, part in zip(ranks, own_parts, strict=True)]
+        entries = _write_files(folder, FrozenFiles(folder.url), files, node_index, progress)
+        total_nan_bytes = sum(file.nan_bytes() for file in files)
+        own_trees = [part.slot.tree for part in own_parts]
+        replica_xxh3 = xxhash.xxh3_64_hexdigest(b"".join(part.slot.sums for part in shared_parts))
+    # The commit checks that all nodes describe the replicated state alike.
+    description = json.dumps([vars(shared_tree), sorted(tied.items())])
+    description_xxh3 = xxhash.xxh3_64_hexdigest(description.encode())
+    has_digests = all(_has_digest(shm, rank, generation, step) for rank in ranks)
+    # If a rank has saved its whole replica in any stage, the checkpoint needs the newest format.
+    has_separate_replicas = any(REPLICA in json.dumps(tree.skeleton) for tree in own_trees)
     return NodeShare(
         node_index,
         node_count,
         list(ranks),
         entries,
-        agreed,
-        finite=is_finite(trees),
-        elastic=allows_elastic(trees),
-        nan_bytes=nan,
-        replica_xxh3=replica,
-        has_digests=digested,
-        format=FORMAT if is_separate else USUAL_FORMAT,
+        description_xxh3,
+        finite=is_finite(own_trees),
+        elastic=allows_elastic(own_trees),
+        nan_bytes=total_nan_bytes,
+        replica_xxh3=replica_xxh3,
+        has_digests=has_digests,
+        format=FORMAT if has_separate_replicas else USUAL_FORMAT,
         stage_bytes=sum(spec.size for file in files for spec in file.stage_specs),
     )
 
 
+def _check_equal_trees(shared_parts: Sequence[PinnedPart], ranks: Sequence[int], step: int) -> None:
+    """Raise StateError unless all ranks describe their replicated state alike."""
+    for rank, part in zip(ranks, shared_parts, strict=True):
+        if part.slot.tree != shared_parts[0].slot.tree:
+            raise StateError(
+                f"step {step}: ranks {ranks[0]} and {rank} differ in state that must be the "
+                "same on all ranks"
+            )
+
+
+def _has_digest(shm: Path, rank: int, generation: int, step: int) -> bool:
+    """Return whether the rank has published a digest of its replica at this step."""
+    digests = read_digests(shm, rank)
+    return any((digest.generation, digest.step) == (generation, step) for digest in digests)
+
+
 def _plan_rank_file(rank: int, part: PinnedPart) -> _PlannedFile:
+    """Plan the file that holds the rank-local state of ``rank``."""
     slot = part.slot
     specs = _list_stored_leaves(slot.tree, slot.tied)
     return _plan_file(rank_file(rank), specs, slot.tied, slot.frozen, slot.tree, [part])
 
 
-def _shared_files(
+def _plan_shared_files(
     parts: Sequence[PinnedPart],
     tied: Mapping[str, str],
-    listed: Set[str],
+    frozen_paths: Set[str],
     node_index: int,
     node_count: int,
 ) -> list[_PlannedFile]:
-    """The first nodes split the shared arrays by size. Node 0 also writes their description."""
+    """Plan this node's file of replicated arrays. Returns an empty list if it has none to write.
+
+    The first nodes split these arrays by size. Node 0 also writes their description.
+    """
     tree = parts[0].slot.tree
     specs = _list_stored_leaves(tree, tied)
-    owner = partition_by_size(
+    node_by_path = partition_by_size(
         {spec.path: spec.size for spec in specs}, min(node_count, MOST_SHARED_FILES)
     )
-    node_specs = [spec for spec in specs if owner[spec.path] == node_index]
+    node_specs = [spec for spec in specs if node_by_path[spec.path] == node_index]
     if node_index != 0 and not node_specs:
         return []
     description = tree if node_index == 0 else None
-    return [_plan_file(shared_file(node_index), node_specs, tied, listed, description, parts)]
+    return [_plan_file(shared_file(node_index), node_specs, tied, frozen_paths, description, parts)]
 
 
 def _list_stored_leaves(tree: SavedTree, tied: Mapping[str, str]) -> list[LeafSpec]:
+    """Return the arrays whose bytes are stored. A tied array only refers to another one."""
     return [spec for spec in specs_from_json(tree.leaves) if spec.path not in tied]
 
 
@@ -205,19 +227,25 @@ def _plan_file(
     name: str,
     specs: Sequence[LeafSpec],
     tied: Mapping[str, str],
-    listed: Set[str],
+    frozen_paths: Set[str],
     tree: SavedTree | None,
     parts: Sequence[PinnedPart],
 ) -> _PlannedFile:
-    """``listed``: the paths that the snapshots list as frozen."""
-    holders = {path: part for part in parts for path in part.extents}
-    missing = [spec.path for spec in specs if spec.path not in holders]
+    """Plan a file with the arrays ``specs``: find each in ``parts``, and set frozen ones apart.
+
+    ``frozen_paths`` are those that the snapshots list as frozen. Raises StateError if an array is
+    missing.
+    """
+    part_by_path = {path: part for part in parts for path in part.extents}
+    missing = [spec.path for spec in specs if spec.path not in part_by_path]
     if missing:
         raise StateError(f"this node's snapshots lack {len(missing)} arrays, such as {missing[0]}")
-    frozen = {spec.path: spec.size for spec in specs if spec.path in listed}
+    frozen_sizes = {spec.path: spec.size for spec in specs if spec.path in frozen_paths}
     total_bytes = sum(spec.size for spec in specs)
-    pays = sum(frozen.values()) >= max(MIN_FROZEN_BYTES, MIN_FROZEN_SHARE * total_bytes)
-    return _PlannedFile(name, specs, frozenset(frozen if pays else ()), tied, tree, holders)
+    min_frozen_bytes = max(MIN_FROZEN_BYTES, MIN_FROZEN_SHARE * total_bytes)
+    is_worth_own_file = sum(frozen_sizes.values()) >= min_frozen_bytes
+    frozen = frozenset(frozen_sizes if is_worth_own_file else ())
+    return _PlannedFile(name, specs, frozen, tied, tree, part_by_path)
 
 
 def commit_checkpoint(
@@ -236,9 +264,10 @@ def commit_checkpoint(
 ) -> CheckpointRecord:
     """Write the manifest, which makes the checkpoint valid.
 
-    Times are Unix seconds. ``wanted`` is called last, because storage may be slow. Raises
-    StateError if the shares are incomplete, Fenced if a later generation owns the folder,
-    WriteAbandonedError, OSError.
+    Times are Unix seconds. ``wanted`` says whether the checkpoint is still needed. It is called
+    right before the write, because the checks may take long on slow storage. Raises StateError if
+    the shares are incomplete, Fenced if a later generation owns the folder, WriteAbandonedError,
+    OSError.
     """
     root = open_folder(storage_url).child(FOLDER)
     folder = root.child(folder_name(step, attempt, generation, is_base))
@@ -270,21 +299,23 @@ def commit_checkpoint(
         raise WriteAbandonedError(
             f"generation {generation} ended before the commit, or the write was abandoned"
         )
-    size, _ = folder.write(MANIFEST, [data])
-    with suppress(Exception):  # the checkpoint is valid anyway; the next commit tries again
+    manifest_bytes, _ = folder.write(MANIFEST, [data])
+    # Record that the job has ever committed. If that fails, the checkpoint is valid anyway, and
+    # the next commit tries again.
+    with suppress(Exception):
         if root.size(COMMITTED) is None:
             root.write(COMMITTED, [])
-    return build_checkpoint_record(manifest, folder.url, size)
+    return build_checkpoint_record(manifest, folder.url, manifest_bytes)
 
 
 def _check_file_sizes(
     root: LocalFolder | RemoteFolder, folder: LocalFolder | RemoteFolder, files: Sequence[FileEntry]
 ) -> None:
     """Raise StateError unless storage has each file with the size that its writer reported."""
-    places = [folder]
+    folders = [folder]
     if any(is_frozen(file.name) for file in files):
-        places.append(root.child(FROZEN))
-    sizes = {file.name: file.size for place in places for file in place.files()}
+        folders.append(root.child(FROZEN))
+    sizes = {file.name: file.size for searched in folders for file in searched.files()}
     for file in files:
         size = sizes.get(file.name)
         if size != file.bytes:
@@ -296,14 +327,14 @@ def _check_file_sizes(
 
 
 def _mixes_replicas(shares: Sequence[NodeShare]) -> bool:
-    """Compare an ordinary snapshot by its blocks.
+    """Return whether the checksums show that the nodes' copies of the replicated state differ.
 
-    Digests are better: they cover each rank, and leave out stages that have ended.
+    If all ranks have digests, it leaves the comparison to those. Digests are better: they cover
+    each rank, and leave out stages that have ended.
     """
-    comparable = {
-        share.replica_xxh3 for share in shares if len(share.ranks) == len(shares[0].ranks)
-    }
-    return len(comparable) > 1 and not all(share.has_digests for share in shares)
+    # A node's ranks split its replica, so checksums compare only at the same number of ranks.
+    checksums = {share.replica_xxh3 for share in shares if len(share.ranks) == len(shares[0].ranks)}
+    return len(checksums) > 1 and not all(share.has_digests for share in shares)
 
 
 class WriteAbandonedError(StateError):
@@ -324,18 +355,18 @@ class _ProgressMeter:
         self.failure: BaseException | None = None
         progress(0, total)
 
-    def add(self, count: int) -> None:
+    def add(self, size_bytes: int) -> None:
         with self._lock:
             if self.failure is not None:
                 raise WriteAbandonedError("another file of this share could not be written")
-            self._written += count
+            self._written += size_bytes
             self._progress(self._written, self._total)
 
     @contextmanager
     def reading(self) -> Iterator[Callable[[int], None]]:
-        """Show a pass that only reads as progress, so that it does not look like a stall.
+        """Yield a callback that counts bytes as progress only until the block ends.
 
-        Then take it back.
+        A pass that only reads uses it, so that it does not look like a stalled write.
         """
         counts: list[int] = []
 
@@ -350,67 +381,72 @@ class _ProgressMeter:
                 self._written -= sum(counts)
 
 
-def _write_all(
+def _write_files(
     folder: LocalFolder | RemoteFolder,
-    frozen: FrozenFiles,
+    frozen_files: FrozenFiles,
     files: Sequence[_PlannedFile],
     node_index: int,
     progress: ProgressCallback,
 ) -> list[FileEntry]:
-    total = sum(spec.size for file in files for spec in file.specs)
-    meter = _ProgressMeter(total, progress)
-    if total <= PIECE_BYTES:
+    """Write the files, in threads unless they are small, and return their manifest entries.
+
+    The first error stops all threads, and is raised once they have ended.
+    """
+    total_bytes = sum(spec.size for file in files for spec in file.specs)
+    meter = _ProgressMeter(total_bytes, progress)
+    if total_bytes <= PIECE_BYTES:
         return [
-            entry for file in files for entry in _write(folder, frozen, file, node_index, meter)
+            entry
+            for file in files
+            for entry in _write_planned_file(folder, frozen_files, file, node_index, meter)
         ]
 
-    places = threading.Semaphore(MOST_THREADS)
+    writer_limit = threading.Semaphore(MOST_THREADS)
 
     def write(file: _PlannedFile) -> list[FileEntry]:
         try:
-            with places:
-                return _write(folder, frozen, file, node_index, meter)
+            with writer_limit:
+                return _write_planned_file(folder, frozen_files, file, node_index, meter)
         except Exception as error:
             meter.failure = meter.failure or error
             return []
 
     writes = [start_thread(write, file) for file in files]
-    entries = [entry for call in writes for entry in call.result()]
+    entries = [entry for future in writes for entry in future.result()]
     if meter.failure is not None:
         raise meter.failure
     return entries
 
 
-def _write(
+def _write_planned_file(
     folder: LocalFolder | RemoteFolder,
-    frozen: FrozenFiles,
+    frozen_files: FrozenFiles,
     file: _PlannedFile,
     node_index: int,
     meter: _ProgressMeter,
 ) -> list[FileEntry]:
     """Write a file, and then its frozen file unless storage has a valid one.
 
-    ``remove_unneeded`` relies on this order.
+    ``remove_unneeded`` relies on this order. Returns the manifest entries of both.
     """
-    changing = [spec for spec in file.specs if spec.path not in file.frozen]
-    kept = _FileContent(
-        plan_file([spec for spec in file.specs if spec.path in file.frozen], file.tied, None),
-        file.holders,
-    )
-    others = [kept.as_frozen(node_index, meter)] if file.frozen else []
-    main = _FileContent(
-        plan_file(changing, file.tied, file.tree, [other.name for other in others]), file.holders
-    )
-    entry = main.entry(file.name, *folder.write(file.name, main.chunks(meter.add)), node_index)
-    for other in others:
+    changing_specs = [spec for spec in file.specs if spec.path not in file.frozen]
+    frozen_specs = [spec for spec in file.specs if spec.path in file.frozen]
+    frozen_content = _FileContent(plan_file(frozen_specs, file.tied, None), file.holders)
+    frozen_entries = [frozen_content.as_frozen(node_index, meter)] if file.frozen else []
+    frozen_names = [entry.name for entry in frozen_entries]
+    main_plan = plan_file(changing_specs, file.tied, file.tree, frozen_names)
+    main_content = _FileContent(main_plan, file.holders)
+    size, xxh3 = folder.write(file.name, main_content.chunks(meter.add))
+    main_entry = main_content.entry(file.name, size, xxh3, node_index)
+    for frozen_entry in frozen_entries:
         try:
             with meter.reading() as report:
-                frozen.check(other, report)
-        except (StateError, OSError):
-            frozen.folder.write(other.name, kept.chunks(meter.add))
+                frozen_files.check(frozen_entry, report)
+        except (StateError, OSError):  # it is missing or damaged
+            frozen_files.folder.write(frozen_entry.name, frozen_content.chunks(meter.add))
         else:
-            meter.add(sum(spec.size for spec in kept.plan.specs))
-    return [entry, *others]
+            meter.add(sum(spec.size for spec in frozen_content.plan.specs))
+    return [main_entry, *frozen_entries]
 
 
 class _FileContent:
@@ -422,15 +458,19 @@ class _FileContent:
         self._index = b""
 
     def chunks(self, report: Callable[[int], None]) -> Iterator[bytes | memoryview]:
-        running = RunningChecksums()
-        running.add(self.plan.prefix)
+        """Yield the file: its prefix, its arrays, and an index with the checksums of both.
+
+        Calls ``report`` with the size in bytes of each piece of an array.
+        """
+        checksums = RunningChecksums()
+        checksums.add(self.plan.prefix)
         yield self.plan.prefix
         for spec in self.plan.specs:
             for piece in self._holders[spec.path].pieces(spec.path):
-                running.add(piece)
+                checksums.add(piece)
                 yield piece
                 report(len(piece))
-        self._index = running.sums() + self.plan.text
+        self._index = checksums.sums() + self.plan.text
         yield self._index
 
     def entry(self, name: str, size: int, xxh3: str, node_index: int) -> FileEntry:
@@ -440,7 +480,10 @@ class _FileContent:
         )
 
     def as_frozen(self, node_index: int, meter: _ProgressMeter) -> FileEntry:
-        """Name the file by its content, without writing it."""
+        """Return the entry of this content as a frozen file, without writing it.
+
+        A frozen file is named after its checksums, so this reads all of its arrays.
+        """
         digest = xxhash.xxh3_64()
         size = 0
         with meter.reading() as report:
@@ -457,15 +500,26 @@ class _FileContent:
 
 def nan_bytes(specs: Iterable[LeafSpec], arrays: Mapping[str, memoryview]) -> int:
     """Return the total size in bytes of the arrays that have a NaN near their start."""
-    floats = ((spec, _INFINITY.get(safetensors_type(spec) or "")) for spec in specs)
-    return sum(spec.size for spec, bits in floats if bits and _has_nan(arrays[spec.path], *bits))
+    total_bytes = 0
+    for spec in specs:
+        float_format = _WIDTH_AND_INFINITY.get(safetensors_type(spec) or "")
+        if float_format is None:
+            continue
+        width_bytes, infinity_bits = float_format
+        if _has_nan(arrays[spec.path], width_bytes, infinity_bits):
+            total_bytes += spec.size
+    return total_bytes
 
 
-def _has_nan(data: memoryview, width: int, infinity: int) -> bool:
-    bits = np.frombuffer(data[:SAMPLE_BYTES], f"<u{width}")
-    sign_bit = 1 << (8 * width - 1)
+def _has_nan(data: memoryview, width_bytes: int, infinity_bits: int) -> bool:
+    """Return whether the first SAMPLE_BYTES of an array of floats hold a NaN.
+
+    It reads them as integers: without the sign, every bit pattern above that of infinity is a NaN.
+    """
+    bits = np.frombuffer(data[:SAMPLE_BYTES], f"<u{width_bytes}")
+    sign_bit = 1 << (8 * width_bytes - 1)
     magnitudes = bits & (sign_bit - 1)
-    return bool((magnitudes > infinity).any())
+    return bool((magnitudes > infinity_bits).any())
 
 
 def is_ruined(shares: Sequence[NodeShare]) -> bool:

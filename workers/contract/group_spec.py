@@ -19,6 +19,9 @@ from workers.contract.names import group_key
 from workers.contract.protection import ProtectionState
 
 MAX_GRACE_S = 3600.0
+_MIN_AUTO_GRACE_S = 30.0
+_GRACE_STEPS = 4
+_GRACE_MARGIN_S = 20
 SAVED_PREFIX = "$KEEPSTEP_CHECKPOINT_DIR/"  # may begin ``restart.resume.when``
 
 # Sections of the job spec, with the same names and units. "auto" leaves a value to KeepStep.
@@ -81,14 +84,14 @@ class Timeouts:
 def grace_period(grace_s: float | Literal["auto"], ranks: Iterable[RankReport]) -> float:
     """Return the seconds between SIGTERM and SIGKILL.
 
-    Ranks finish their step and two more before they save; "auto" allows a fourth.
+    Ranks finish their step and two more before they save. So "auto" allows four steps of the
+    slowest rank, plus a margin.
     """
-    step_s = max((rank.step_seconds or 0.0 for rank in ranks), default=0.0)
-    return (
-        min(MAX_GRACE_S, max(30.0, float(math.ceil(4 * step_s + 20))))
-        if grace_s == "auto"
-        else grace_s
-    )
+    if grace_s != "auto":
+        return grace_s
+    slowest_step_s = max((rank.step_seconds or 0.0 for rank in ranks), default=0.0)
+    needed_s = float(math.ceil(_GRACE_STEPS * slowest_step_s + _GRACE_MARGIN_S))
+    return min(MAX_GRACE_S, max(_MIN_AUTO_GRACE_S, needed_s))
 
 
 @dataclass(frozen=True)
@@ -112,9 +115,10 @@ class RuntimeSpec:
     @property
     def reads_code(self) -> bool:
         """Whether the environment may depend on the job's code."""
-        return bool(self.requirements or self.project or self.setup) or any(
-            "/" in one or one[0] in ".-" for one in self.packages
-        )
+        if self.requirements or self.project or self.setup:
+            return True
+        # A package may be a path, or an option of pip such as "-e" that names one.
+        return any("/" in package or package[0] in ".-" for package in self.packages)
 
 
 @dataclass(frozen=True)
@@ -205,7 +209,8 @@ class GroupSpec:
     @property
     def ready_s(self) -> float:
         """Seconds in which a node must get ready. Its agent enforces ``prepare_s`` itself."""
-        return self.timeouts.start_s + self.timeouts.prepare_s * self.prepares
+        prepare_s = self.timeouts.prepare_s if self.prepares else 0.0
+        return self.timeouts.start_s + prepare_s
 
     @property
     def processes(self) -> int:
@@ -215,7 +220,8 @@ class GroupSpec:
     @cached_property
     def world_size(self) -> int:
         """Number of training ranks."""
-        return self.processes - sum(map(is_serving_role, self.roles))
+        serving_roles = [role for role in self.roles if is_serving_role(role)]
+        return self.processes - len(serving_roles)
 
     @property
     def training_nodes(self) -> int:
@@ -229,7 +235,7 @@ class GroupSpec:
 
     @cached_property
     def active_nodes_hash(self) -> int:
-        """Names the active nodes in a message of constant size.
+        """A hash that stands for the list of active nodes in messages, and has a constant size.
 
         Python hashes numbers alike in every process.
         """
@@ -242,7 +248,7 @@ class GroupSpec:
 
     def __getstate__(self) -> dict[str, object]:
         """Leave the cached values out of messages."""
-        return {one.name: getattr(self, one.name) for one in fields(self)}
+        return {spec_field.name: getattr(self, spec_field.name) for spec_field in fields(self)}
 
     def ranks_on(self, index: int) -> tuple[int, ...]:
         """Return the training ranks of a node."""
@@ -267,14 +273,14 @@ class GroupSpec:
             self.active_indexes[position]
             for position in order_ring([place.name for place in self.nodes])
         ]
-        return ring, {index: at for at, index in enumerate(ring)}
+        return ring, {index: ring_position for ring_position, index in enumerate(ring)}
 
     def neighbor(self, index: int, side: int) -> int:
         """Return the index of the next (``side`` = 1) or previous (-1) node in a ring that
         alternates between machines.
         """
-        ring, places = self._ring
-        return ring[(places[index] + side) % len(ring)]
+        ring, ring_positions = self._ring
+        return ring[(ring_positions[index] + side) % len(ring)]
 
     @property
     def key(self) -> str:

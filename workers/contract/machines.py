@@ -11,9 +11,10 @@ LOOPBACK = "127.0.0.1"  # the address of all nodes of a built-in cluster that no
 
 
 def group_by_machine(names: Sequence[str]) -> list[list[int]]:
-    """Return the positions of each machine's nodes, the machine with the most first."""
+    """Group the nodes' positions in ``names`` by machine, the machine with the most nodes first."""
     machines: dict[str | int, list[int]] = {}
     for position, name in enumerate(names):
+        # A node without a name counts as a machine of its own.
         machines.setdefault(name or position, []).append(position)
     return sorted(machines.values(), key=len, reverse=True)
 
@@ -23,16 +24,25 @@ def is_concentrated(names: Sequence[str]) -> bool:
 
     Some of them then have no partner on another machine.
     """
-    return len(names) > 1 and 2 * len(group_by_machine(names)[0]) > len(names)
+    if len(names) <= 1:
+        return False
+    largest_machine = group_by_machine(names)[0]
+    return 2 * len(largest_machine) > len(names)
 
 
 def order_ring(names: Sequence[str]) -> list[int]:
-    """Return the positions in a cyclic order in which neighbors share no machine, unless the nodes
-    are concentrated.
+    """Return the nodes' positions in a cyclic order in which neighbors are on different machines.
+
+    That is impossible if one machine has more than half of the nodes.
     """
     machines = group_by_machine(names)
     ring = [position for machine in machines for position in machine]
+    # With one machine, or one node on each, any order is as good as another.
     if 1 < len(machines) < len(names):
+        # Interleave the two halves, which separates the nodes of each machine.
         half = (len(names) + 1) // 2
-        ring[::2], ring[1::2] = ring[:half], ring[half:]
+        first_half = ring[:half]
+        second_half = ring[half:]
+        ring[::2] = first_half
+        ring[1::2] = second_half
     return ring

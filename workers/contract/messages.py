@@ -184,6 +184,7 @@ class NodeReport:
 
     @property
     def needs_copy(self) -> bool:
+        """Whether a copy holder has the job's last good state, and so must stay."""
         return self.last_state_on is not None
 
 
@@ -310,11 +311,16 @@ class RankReport:
     @property
     def nan_since(self) -> int:
         """The step since which its weights are NaN; 0 if they are not."""
-        return self.nan_step if self.nan_step and self.nan_step > (self.finite_step or 0) else 0
+        if self.nan_step and self.nan_step > (self.finite_step or 0):  # no valid sample since then
+            return self.nan_step
+        return 0
 
     @property
     def has_stepped_down(self) -> bool:
-        """Whether its library trains as it would without KeepStep."""
+        """Whether the rank trains as it would without KeepStep: no reported steps, no snapshots.
+
+        A rank sets ``protection`` only if it knows that it has less than snapshots.
+        """
         return self.protection is not None and not self.reports_steps
 
     @property
@@ -326,7 +332,7 @@ class RankReport:
         return NodePlace(self.node_index, self.node_id, self.node_name)
 
     def without_counted_steps(self) -> RankReport:
-        """Return the report without counted steps."""
+        """Return the report without its steps, if they are only a count of optimizer updates."""
         if not self.counted:
             return self
         return replace(
@@ -404,9 +410,9 @@ class Incident:
     @property
     def message(self) -> str:
         """The incident in one line."""
-        follows = ": ".join(filter(None, (FOLLOW_UPS[self.action], self.action_reason)))
+        follow_up = ": ".join(filter(None, (FOLLOW_UPS[self.action], self.action_reason)))
         kind = "cause unclear" if self.kind == FailureClass.UNKNOWN else self.kind
-        return "; ".join(filter(None, (f"{kind}: {self.evidence}", self.hint, follows)))
+        return "; ".join(filter(None, (f"{kind}: {self.evidence}", self.hint, follow_up)))
 
 
 @dataclass(frozen=True)

@@ -81,9 +81,10 @@ class PrepareFiles(AgentOrder[tuple[str, ...] | None]):
 
     @property
     def uses_own_checkpoint(self) -> bool:
-        """Whether the script may resume from its own checkpoint.
+        """Whether the script may resume from a checkpoint that it has written itself.
 
-        If it always did, it could load its older checkpoint over our state.
+        Usually it must not if KeepStep restores a state: it could load its older checkpoint over
+        ours.
         """
         return self.needs_arguments or not self.has_state
 

@@ -40,12 +40,10 @@ class StartHistory:
 
     @property
     def counts_from_zero(self) -> bool:
-        """Whether the updates since this start are all of the job's steps."""
-        return (
-            self.kind in (StartKind.FIRST, StartKind.STARTED_OVER)
-            and self.first_update is not None
-            and not self.first_step
-        )
+        """Whether this start began at step 0, so that its count of updates is the job's step."""
+        is_from_scratch = self.kind in (StartKind.FIRST, StartKind.STARTED_OVER)
+        first_start_counted_from_zero = self.first_update is not None and not self.first_step
+        return is_from_scratch and first_start_counted_from_zero
 
 
 @dataclass(frozen=True)
@@ -91,6 +89,7 @@ class Rollback:
     is_done: bool = False
 
     def abandons(self, step: int, attempt: int, generation: int) -> bool:
+        """Return whether this rollback discards the state of ``step`` from that generation."""
         return step > self.good_step and (attempt, generation) <= (self.attempt, self.generation)
 
 
@@ -99,7 +98,7 @@ class ProtectionState:
     """What is known about a job's protection, starts and rollbacks."""
 
     report: ProtectionReport | None = None  # None until it is known
-    has_stepped_down: bool = False  # its newest training has
+    has_stepped_down: bool = False  # its newest training runs as it would without KeepStep
     starts: StartHistory = StartHistory()
     later_stage: LaterStage | None = None  # until the job reports a new step
     is_unasked: bool = False  # in any generation; see ``RankReport``
@@ -118,4 +117,5 @@ class ProtectionState:
         return any(rollback.abandons(step, attempt, generation) for rollback in self.rollbacks)
 
     def for_retry(self) -> ProtectionState:
+        """Return the part of this state that a retry of the job starts with."""
         return ProtectionState(needs_resume_arguments=self.needs_resume_arguments)

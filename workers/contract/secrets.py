@@ -29,12 +29,14 @@ class Secrets:
         return f"Secrets({', '.join(self.values)})"
 
     def __reduce__(self) -> tuple[object, ...]:
-        clear = json.dumps(self.values).encode()
-        pad = os.urandom(len(clear))
-        return _unwrapped, (_xor(clear, pad), pad)
+        """Pickle the values XORed with random bytes, so that the pickle does not show them."""
+        plaintext = json.dumps(self.values).encode()
+        pad = os.urandom(len(plaintext))
+        return _unwrapped, (_xor(plaintext, pad), pad)
 
 
 def _unwrapped(wrapped: bytes, pad: bytes) -> Secrets:
+    """Unpickle ``Secrets``: the reverse of its ``__reduce__``."""
     return Secrets(json.loads(_xor(wrapped, pad)))
 
 

@@ -80,6 +80,7 @@ from workers.system.ray_settings import copy_parent_settings
 _log = logging.getLogger(__name__)
 STALL_CHECK_S = 0.5  # interval of the check for stalls of this process
 SHOW_STACKS_S = 12.0  # for a node's answer; the server waits longer
+GC_THRESHOLD_PER_RANK = 20  # allocations between two young garbage collections
 SAVE_S = 5.0  # for a keeper to accept the state; then the order that waits for it is repeated
 
 
@@ -92,15 +93,15 @@ class Coordinator:
         ``pieces``: (spec, secrets, fencing token of the server), from ``split_arguments``.
         Secrets are never saved.
         """
-        # Or the kernel might kill the coordinator when a rank runs out of memory.
+        # Without this, the kernel might kill the coordinator when a rank runs out of memory.
         copy_parent_settings()
         arguments: tuple[GroupSpec, Secrets, int] = join_arguments(pieces)
         spec, secrets, fence = arguments
         check_schema(spec)
         self.spec = spec
         self._isolation = isolate_process(spec)
-        # Or the collector scans all reports again and again.
-        gc.set_threshold(max(gc.get_threshold()[0], 20 * spec.processes))
+        # In a large job, the garbage collector would otherwise scan all reports again and again.
+        gc.set_threshold(max(gc.get_threshold()[0], GC_THRESHOLD_PER_RANK * spec.processes))
         self.clock = SteadyClock()
         self.shell = CoordinatorCore(spec, fence, self.clock.now())
         self._stalls = StallDetector(STALL_CHECK_S)
@@ -110,9 +111,9 @@ class Coordinator:
         )
         self.listing = CatalogReader(spec, lambda: self.group)
         self._outputs: OutputsResult | None = None
-        self._hosts: tuple[str, ...] = ()
-        # Incarnations of the agents that have launched with these hosts.
-        self._trusting: set[str] = set()
+        self._hosts: tuple[str, ...] = ()  # the active nodes' addresses at the last launch
+        # The agent processes that have launched with these hosts, and so need not get them again.
+        self._incarnations_with_hosts: set[str] = set()
         self._notes: list[AgentEvent] = []
         self._lapse_s = 0.0  # stalls that no decision has accounted for yet
         self.checkpoints = CheckpointTasks(
@@ -138,27 +139,29 @@ class Coordinator:
     # control loop
 
     async def _lead(self) -> None:
+        """Take over the group, then make one decision after another until the group is closed."""
         try:
             await self._take_over()
         except Exception:
             _log.exception("this coordinator cannot take over the group; Ray starts another one")
             os._exit(1)
-        # First, so that a node that has just shut down gets no blame.
+        # Read the notices before any decision, so that a node that has shut down gets no blame.
         await self._shutdowns.read(self.group)
         self._tasks.append(asyncio.create_task(self._watch_shutdowns()))
         self.agents.track(self.group)
         while not self.agents.closed:
-            begun = time.thread_time()
+            cpu_time_before = time.thread_time()
             try:
                 look_again_at = self._decide()
             except Exception:  # a bug must not leave the ranks without a coordinator
                 _log.exception("the decision failed; trying again in 1 s")
                 look_again_at = self.clock.now() + 1.0
-            cost_s = time.thread_time() - begun
-            limit_s = None if look_again_at is None else look_again_at - self.clock.now()
-            await self._pace.next_turn(cost_s, limit_s)
+            cpu_s = time.thread_time() - cpu_time_before
+            max_wait_s = None if look_again_at is None else look_again_at - self.clock.now()
+            await self._pace.next_turn(cpu_s, max_wait_s)
 
     async def _watch_shutdowns(self) -> None:
+        """Poll for nodes that shut down. Once the group has ended, tell them that they may go."""
         while not self.agents.closed:
             await asyncio.sleep(POLL_S)
             await self._shutdowns.read(self.group)
@@ -171,6 +174,7 @@ class Coordinator:
                 return
 
     async def _stay_attentive(self) -> None:
+        """Check regularly whether this process has stalled, even while no decision is due."""
         while not self.agents.closed:
             await asyncio.sleep(STALL_CHECK_S)
             self._excuse()
@@ -184,9 +188,13 @@ class Coordinator:
             self._lapse_s += lapse_s
 
     def _decide(self) -> float | None:
+        """Make one decision: observe, let the policy decide, save the state, start the actions.
+
+        Returns the Unix time at which to decide again even if nothing changes, or None.
+        """
         self._excuse()
         had_ended = self.group.stage is CoordinatorState.ENDED
-        version = self.shell.version
+        version_before = self.shell.version
         observation = replace(
             self._observation(),
             results=self.checkpoints.results(),
@@ -195,15 +203,16 @@ class Coordinator:
         )
         self._notes = []
         self._lapse_s = 0.0
-        decision, unsaved = self.shell.decide(observation, self.clock.now())
+        decision, must_save = self.shell.decide(observation, self.clock.now())
+        # Pass the new state on to the helpers.
         self.agents.track(self.group)
         self.checkpoints.committer.spec = self.group.spec
         self.checkpoints.committer.leading = committing_generation(self.group)
         self.listing.keep_up()
-        if unsaved and not _will_save_state(decision.actions, self._running):
+        if must_save and not _will_save_state(decision.actions, self._running):
             self.agents.save(self.shell.saved(self.clock.now()), self.shell.keepers)
-        if self.shell.version != version:
-            self._notifier.look(self.group)
+        if self.shell.version != version_before:
+            self._notifier.look(self.group)  # wakes the server if the change is important
         if self.group.stage is CoordinatorState.ENDED and not had_ended:
             self._tasks.append(asyncio.create_task(self.listing.leave_outcome()))
         for action in decision.actions:
@@ -215,13 +224,14 @@ class Coordinator:
         return decision.look_again_at
 
     def _observation(self) -> GroupObservation:
+        """Return what the agents, storage and the running tasks have reported so far."""
         members = tuple(
-            self.agents.seen.get(place.index) or AgentObservation(place.index, None)
+            self.agents.seen.get(place.index) or AgentObservation(place.index, status=None)
             for place in self.group.members
         )
-        size = len(self.group.spec.nodes)
+        active_count = len(self.group.spec.nodes)  # they come first among the members
         return GroupObservation(
-            members[:size],
+            members[:active_count],
             self.listing.found,
             self.listing.problem,
             past_generation=self.listing.past_generation,
@@ -230,7 +240,7 @@ class Coordinator:
             run_ended=self.listing.run_ended,
             tasks=frozenset(self.checkpoints.running),
             storage_hangs=self.checkpoints.storage_hangs,
-            others=members[size:],
+            others=members[active_count:],
             outputs=self._outputs,
             last_step=self.listing.last_step,
             released=frozenset(self.agents.released),
@@ -238,6 +248,7 @@ class Coordinator:
         )
 
     def _save_progress(self) -> SaveProgress | None:
+        """Return how much of the current checkpoint all nodes have written, or None."""
         observation = self._observation()
         return sum_save_progress((*observation.agents, *observation.others))
 
@@ -246,7 +257,11 @@ class Coordinator:
     async def _take_over(self) -> None:
         """Find or create the agents, restore the newest state, and lead with a higher term."""
         answers = await self.agents.find(lambda: self.shell.end_request is not None)
-        self.clock.reach(self.shell.take_over(answers.values(), self.clock.now()))
+        # The deadlines in the saved state use the previous coordinator's clock, so catch up with
+        # it.
+        continue_at = self.shell.take_over(answers.values(), self.clock.now())
+        self.clock.reach(continue_at)
+        # The attempt cannot run if this process could not be isolated as the job demands.
         if self._isolation.problem and self.group.result.outcome is None:
             outcome = Outcome.LOST if self._isolation.is_transient else Outcome.FAILED
             self.shell.group = self.group.close(
@@ -257,6 +272,10 @@ class Coordinator:
     # orders
 
     async def _do(self, action: CoordinatorAction) -> None:
+        """Carry out an action, and keep the same one from starting again for REPEAT_S.
+
+        Errors are only logged, because the policy repeats an action until it sees the effect.
+        """
         try:
             match action:
                 case ChangeActiveNodes():
@@ -288,7 +307,11 @@ class Coordinator:
     async def _send_with_state(
         self, orders: Mapping[int, AgentOrder[ResponseT]]
     ) -> Mapping[int, ResponseT]:
-        """Send orders that follow from the newest state, so that a successor knows of it."""
+        """Send each node its order, in a way that lets a successor learn of the newest state.
+
+        The state either travels with the orders, or a keeper must accept it first. Returns the
+        answers by node.
+        """
         state = self.shell.saved(self.clock.now())
         if self.shell.carries_state(orders):
             return await self.agents.call_each(orders, PickledArgument(state))
@@ -296,78 +319,103 @@ class Coordinator:
         return await self.agents.call_each(orders, state.stamp)
 
     def _adoption(self) -> AdoptActiveNodes:
+        """Return the order that tells the agents which nodes are active now."""
         spec = self.group.spec
+        # ``self.spec`` still has the nodes with which the attempt began.
         newcomers = tuple(place for place in spec.nodes if place.index not in self.spec.positions)
         stamp = (self.shell.term, self.shell.sequence)
         return AdoptActiveNodes(stamp, spec.active_indexes, newcomers, spec.owns_folder)
 
     async def _launch(self, action: LaunchGeneration) -> None:
+        """Prepare the rendezvous and the script's files, then order all nodes to start their ranks.
+
+        If it returns early, the policy repeats the action as long as that is needed.
+        """
         spec = self.group.spec
         statuses = [agent.status for agent in self._observation().agents if agent.status]
         hosts = tuple(sorted({address for status in statuses for address in status.addresses}))
-        has_state = action.restore.source != Source.NONE
-        files = PrepareFiles(
+        prepare_files = PrepareFiles(
             action.generation,
-            has_state,
-            find_rejected(self.group.history.failures),
-            self.group.protection.needs_resume_arguments,
+            has_state=action.restore.source != Source.NONE,
+            rejected=find_rejected(self.group.history.failures),
+            needs_arguments=self.group.protection.needs_resume_arguments,
         )
-        rendezvous, arguments = await asyncio.gather(
-            self.agents.call_one(spec.active_indexes[0], OpenRendezvous(action.generation, hosts)),
-            self.agents.call_one(spec.active_indexes[0], files),
+        first_node = spec.active_indexes[0]  # it has rank 0
+        rendezvous, resume_arguments = await asyncio.gather(
+            self.agents.call_one(first_node, OpenRendezvous(action.generation, hosts)),
+            self.agents.call_one(first_node, prepare_files),
         )
-        if arguments is None:
+        if resume_arguments is None:  # the files are not ready yet
             return
         peers: tuple[str, ...] = ()
+        # With some strategies, each rank must know the address of every other.
         if find_strategy(spec.framework, spec.strategy).peer_variables:
             reserve = ReservePorts(action.generation)
             calls = (self.agents.call_one(index, reserve) for index in spec.active_indexes)
-            by_node = await asyncio.gather(*calls)
-            peers = tuple(peer for node in by_node for peer in node)
-        if self.group.spec != spec:
+            peers_by_node = await asyncio.gather(*calls)
+            peers = tuple(peer for node_peers in peers_by_node for peer in node_peers)
+        if self.group.spec != spec:  # the nodes or settings have changed while we waited
             return
         order = LaunchOrder(action.generation, action.restore, action.await_step, *rendezvous)
-        order = replace(order, peers=peers, arguments=arguments)
-        inboxes = [agent.status.inbox for agent in self._observation().agents if agent.status]
-        orders = build_launch_orders(order, spec, inboxes)
+        order = replace(order, peers=peers, arguments=resume_arguments)
+        ports = [agent.status.inbox for agent in self._observation().agents if agent.status]
+        orders = build_launch_orders(order, spec, ports)
         await self._send_launches(dict(zip(spec.active_indexes, orders, strict=True)), hosts)
 
     async def _send_launches(
         self, orders: Mapping[int, LaunchOrder], hosts: tuple[str, ...]
     ) -> None:
-        """Add ``hosts``, which grow with the job, only for agents that do not have them."""
+        """Send each node its launch order.
+
+        ``hosts`` are the addresses of all active nodes. That list grows with the job, so it goes
+        only to the agents that have not launched with it yet.
+        """
         if hosts != self._hosts:
             self._hosts = hosts
-            self._trusting = set()
-        trusting = self._trusting
-        informed = {
+            self._incarnations_with_hosts = set()
+        incarnations_with_hosts = self._incarnations_with_hosts
+        nodes_with_hosts = {
             agent.index
             for agent in self.agents.seen.values()
-            if agent.status and agent.status.incarnation in trusting
+            if agent.status and agent.status.incarnation in incarnations_with_hosts
         }
-        # Only revised secrets, because agents may have newer ones than we started with.
+        # Send the secrets only after a revision. The agents may have newer ones than those that
+        # this coordinator started with.
         secrets = self.agents.secrets if self.shell.revision > self.spec.revision else None
         launches = {
-            index: LaunchRanks(order if index in informed else replace(order, hosts=hosts), secrets)
+            index: LaunchRanks(
+                order if index in nodes_with_hosts else replace(order, hosts=hosts), secrets
+            )
             for index, order in orders.items()
         }
         answers = await self._send_with_state(launches)
-        trusting.update(
+        incarnations_with_hosts.update(
             status.incarnation
             for index, status in answers.items()
             if status.generation == orders[index].generation
         )
 
     async def _fetch(self, action: FetchState) -> None:
-        if action.generation == self.group.generation.number:
-            plan = plan_fetches(self.group, self._observation())
-            # After a resize, all nodes get the same.
-            orders = {id(parts): FetchParts(action.generation, parts) for parts in plan.values()}
-            await self.agents.call_each({index: orders[id(parts)] for index, parts in plan.items()})
+        """Tell each node which snapshots its ranks need, and where to get them."""
+        if action.generation != self.group.generation.number:
+            return
+        fetches_by_node = plan_fetches(self.group, self._observation())
+        # Nodes with the same plan object share one order, which is then pickled only once.
+        order_by_plan_id = {
+            id(fetches): FetchParts(action.generation, fetches)
+            for fetches in fetches_by_node.values()
+        }
+        await self.agents.call_each(
+            {index: order_by_plan_id[id(fetches)] for index, fetches in fetches_by_node.items()}
+        )
 
     async def _store_outputs(self, order: StoreOutputs) -> None:
-        shared = await self.agents.call(ShareFiles(order.generation))
-        failures = [result for result in shared.values() if result.problem]
+        """Let all nodes copy their files to storage, then let the first node store the outputs.
+
+        The next decision sees the result, unless another generation has started meanwhile.
+        """
+        results_by_node = await self.agents.call(ShareFiles(order.generation))
+        failures = [result for result in results_by_node.values() if result.problem]
         if failures:
             result = failures[0]
         else:
@@ -378,6 +426,7 @@ class Coordinator:
     # called by the server
 
     def _follow_server(self, fence: int | None) -> None:
+        """Check the caller's fencing token, and decide soon if it is that of a new server."""
         if self.shell.follow_server(fence):
             self._pace.wake()
 
@@ -432,7 +481,7 @@ class Coordinator:
                 raise ValueError(
                     f"rank {rank} is not running; try again when the job trains"
                 ) from None
-            # On a busy node, it kills itself before its answer is sent.
+            # This drill kills the agent. On a busy node, that happens before its answer is sent.
             return f"the agent of rank {rank} has died"
         self.agents.heard(index, status)
         return message
@@ -494,18 +543,19 @@ class Coordinator:
     async def close(self, fence: int, keep_snapshots: bool = False) -> bool:
         """End all agents with their processes, and free their memory.
 
-        Return whether all succeeded. The caller removes this actor.
+        Returns whether nothing is left to clean up on any node. The caller removes this actor.
         """
         self._follow_server(fence)
         self.agents.closed = True
-        survivors, holders_are_clean = await asyncio.gather(
+        surviving_pids_by_node, holders_are_clean = await asyncio.gather(
             self.agents.call(CloseAgent(keep_snapshots), everyone=True),
             self.agents.release_holders(),
         )
         await self.agents.leave()
-        needs_root = self.spec.unix_user is not None  # to remove its cgroups
-        all_answered = survivors.keys() >= build_node_report(self.group).held
-        nodes_are_clean = all_answered and not any(survivors.values())
+        # Only root can remove the cgroups of a job with a Unix user, so that work is still left.
+        needs_root = self.spec.unix_user is not None
+        all_answered = surviving_pids_by_node.keys() >= build_node_report(self.group).held
+        nodes_are_clean = all_answered and not any(surviving_pids_by_node.values())
         return nodes_are_clean and holders_are_clean and not needs_root
 
 

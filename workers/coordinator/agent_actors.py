@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Collection
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import ray
 from ray.util.scheduling_strategies import (
@@ -31,13 +31,16 @@ from workers.coordinator.arguments import PickledArgument
 from workers.system.node_tasks import find_successors, make_remote, start_on_node
 from workers.system.processes import clean_up_group
 
+if TYPE_CHECKING:
+    from ray.util.placement_group import PlacementGroup
+
 SWEEP_S = 60.0
 LISTED_S = 1.0  # agents that are made within this time share one list of Ray's nodes
 
 
 def reserve_node(spec: GroupSpec, place: NodePlace) -> None:
     """Reserve a node's share of the resources, unless that has been done."""
-    if _reservation(spec.key, place) is None:
+    if _find_reservation(spec.key, place) is None:
         bundle: dict[str, float] = {
             "CPU": spec.resources.cpus_per_node,
             "memory": int(spec.resources.memory_gb * 2**30),
@@ -55,21 +58,21 @@ def reserve_node(spec: GroupSpec, place: NodePlace) -> None:
 
 def list_reserved_nodes(key: str) -> list[NodePlace]:
     """Return the nodes on which a group has a reservation."""
-    pattern = re.compile(rf"{re.escape(key)}\.node\.(\d+)\.(\w+)")
+    pattern = re.compile(rf"{re.escape(key)}\.node\.(?P<index>\d+)\.(?P<node_id>\w+)")
     names = [
         group["name"]
         for group in ray.util.placement_group_table().values()
         if group["state"] != "REMOVED"
     ]
     matches = map(pattern.fullmatch, names)
-    return [NodePlace(int(match[1]), match[2]) for match in matches if match]
+    return [NodePlace(int(match["index"]), match["node_id"]) for match in matches if match]
 
 
 def make_agent(pickled: PickledArgument[GroupSpec], place: NodePlace, secrets: Secrets) -> Any:
     """Return the agent of a node. Create it if it does not exist. Raises NodeGone."""
     spec = pickled.value
     address = find_node_address(place.node_id, LISTED_S)
-    reservation = _reservation(spec.key, place)
+    reservation = _find_reservation(spec.key, place)
     if reservation is None:
         raise NodeGone(f"node {place.label} was released")
     options: dict[str, Any] = {
@@ -105,22 +108,27 @@ def make_holder(pickled: PickledArgument[GroupSpec], place: NodePlace) -> Any:
     return make_remote(CopyHolder).options(**options).remote(pickled, place, address, owner)
 
 
-def find_holders(key: str, known: Collection[int]) -> list[Any]:
-    """Return the group's agents besides the ``known`` ones, which have a reservation."""
-    prefix = agent_name(key, 0).removesuffix("0")
-    others = {agent_name(key, index) for index in known}
+def find_holders(key: str, reserved_indexes: Collection[int]) -> list[Any]:
+    """Return the agents of the group's copy holders: those of nodes without a reservation."""
+    prefix = agent_name(key, 0).removesuffix("0")  # the name without an index
+    reserved_names = {agent_name(key, index) for index in reserved_indexes}
     names = ray.util.list_named_actors() if ray.is_initialized() else []
-    return [ray.get_actor(name) for name in names if name.startswith(prefix) and name not in others]
+    return [
+        ray.get_actor(name)
+        for name in names
+        if name.startswith(prefix) and name not in reserved_names
+    ]
 
 
 def kill_holder(key: str, place: NodePlace) -> None:
-    with contextlib.suppress(ValueError):
+    """Kill the agent of a copy holder, if it still exists."""
+    with contextlib.suppress(ValueError):  # Ray has no actor of that name
         ray.kill(ray.get_actor(agent_name(key, place.index)))
 
 
 def release_node(key: str, place: NodePlace) -> None:
     """Remove a node's reservation. Ray ends its agent with it."""
-    reservation = _reservation(key, place)
+    reservation = _find_reservation(key, place)
     if reservation is not None:
         ray.util.remove_placement_group(reservation)
 
@@ -131,15 +139,19 @@ def clean_up_machine(key: str, place: NodePlace) -> bool:
     This also works after its machine has joined again with a new id.
     Returns False if the machine is not in the cluster. Raises Ray's errors.
     """
-    successors = find_successors(ray.nodes(), place.node_id)
+    current_node_ids = find_successors(ray.nodes(), place.node_id)
     ray.get(
-        [start_on_node(node_id, clean_up_group, f"{key}.{place.index}") for node_id in successors],
+        [
+            start_on_node(node_id, clean_up_group, f"{key}.{place.index}")
+            for node_id in current_node_ids
+        ],
         timeout=SWEEP_S,
     )
-    return bool(successors)
+    return bool(current_node_ids)
 
 
-def _reservation(key: str, place: NodePlace) -> Any | None:
+def _find_reservation(key: str, place: NodePlace) -> PlacementGroup | None:
+    """Return the placement group of a node of the group ``key``, or None if it has none."""
     with contextlib.suppress(ValueError):
         return ray.util.get_placement_group(reservation_name(key, place.index, place.node_id))
     return None

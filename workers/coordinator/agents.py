@@ -62,7 +62,10 @@ StatePayload = PickledArgument[SavedGroup] | StateStamp | None  # what an order 
 
 
 class AgentPool:
-    """All agents of a group. Calls ``changed(urgent)`` on news and ``say(note)`` for events."""
+    """All agents of a group, and the newest that each has reported. Nodes are known by index.
+
+    It calls ``changed(urgent)`` when there is news, and ``say(event)`` for each event from a node.
+    """
 
     def __init__(
         self,
@@ -75,30 +78,31 @@ class AgentPool:
         self.term = 0
         self._key = spec.key
         self.closed = False
-        self.seen: dict[int, AgentObservation] = {}
+        self.seen: dict[int, AgentObservation] = {}  # by node
         self._spec = PickledArgument(spec)
         self.secrets = secrets
         self._clock = clock
-        self._changed = changed
-        self._say = say
+        self._on_change = changed
+        self._record_event = say
         self.released: set[int] = set()
         self._places: dict[int, NodePlace] = {}
         self._agents: dict[int, Any] = {}
         self._watchers: dict[int, asyncio.Task[None]] = {}  # one for each member
         self._saves: list[asyncio.Task[None]] = []
-        self._sweepers: list[asyncio.Task[None]] = []
+        self._cleanup_tasks: list[asyncio.Task[None]] = []
         self._offsets: dict[int, ClockOffset] = {}  # clock offsets of the nodes
         self._holders: set[int] = set()  # indexes of all copy holders so far
-        self._stand_ins: list[int] = []  # the one that hands over its copy
-        self._add(spec.nodes)
+        self._leaving_holders: list[int] = []  # the copy holder, if it hands over its copy
+        self._add_nodes(spec.nodes)
 
-    def _make(self, index: int) -> Any:
+    def _get_or_create_agent(self, index: int) -> Any:
         place = self._places[index]
         if index in self._holders:
             return make_holder(self._spec, place)
         return make_agent(self._spec, place, self.secrets)
 
-    def _add(self, places: Iterable[NodePlace]) -> None:
+    def _add_nodes(self, places: Iterable[NodePlace]) -> None:
+        """Register the nodes that are new. Their agents count as missing until they answer."""
         for place in places:
             if place.index not in self._places:
                 self._places[place.index] = place
@@ -109,14 +113,14 @@ class AgentPool:
     # taking over
 
     async def find(self, ending: Callable[[], bool]) -> dict[int, FollowResponse]:
-        """Find or create the agents.
+        """Find or create the agents for a takeover, and return the answers that arrive in time.
 
-        Return the answers that arrived in time, by node. ``ending``: whether the group was asked to
-        end.
+        The result is by node. ``ending`` says whether the group was asked to end, which shortens
+        the wait.
         """
         answers: dict[int, FollowResponse] = {}
         started = time.monotonic()
-        self._add(await asyncio.to_thread(list_reserved_nodes, self._key))
+        self._add_nodes(await asyncio.to_thread(list_reserved_nodes, self._key))
         missing = list(self.seen)
         limit_s = FIND_S
         while missing and not self.closed and time.monotonic() - started < limit_s:
@@ -127,16 +131,22 @@ class AgentPool:
             missing = [i for i in missing if i not in answers and not self.seen[i].node_lost]
             limit_s = takeover_timeout_s(answers.values(), missing, ending())
             if missing:
-                for index in answers:  # or they would end themselves while we wait for the others
+                # Agents that hear from no coordinator end themselves, so keep calling those that
+                # have answered. Term 0 does not make them follow us yet.
+                for index in answers:
                     self._agents[index].follow.remote(0)
                 await asyncio.sleep(0.4 * self._heartbeat_s)
+        # If nodes are missing and no other has the saved state, a copy holder may have it.
         has_state = any(answer.state for answer in answers.values())
         if len(answers) < len(self.seen) and not has_state:
             answers |= await self._find_holders()
         return answers
 
     async def _find_holders(self) -> dict[int, FollowResponse]:
-        """Ask the copy holder for the saved state, which is the only record of its place."""
+        """Find the group's copy holder by its actor's name, and return its answer by node index.
+
+        It has no reservation. So only the saved state that it keeps says which node it is.
+        """
         try:
             agents = await asyncio.to_thread(find_holders, self._key, set(self.seen))
         except Exception as error:
@@ -150,8 +160,8 @@ class AgentPool:
                 _log.warning("a copy holder does not respond: %s", answer)
                 continue
             place = answer.state.group.membership.copy.holder if answer.state else None
-            if place and place.index == answer.status.index:
-                self._add([place])
+            if place and place.index == answer.status.index:  # it is not an earlier holder
+                self._add_nodes([place])
                 self._agents[place.index] = agent
                 answers[place.index] = answer
         return answers
@@ -159,7 +169,7 @@ class AgentPool:
     async def _find_agent(self, index: int) -> FollowResponse | None:
         """Return the agent's answer; None if it does not respond yet or its node is lost."""
         try:
-            self._agents[index] = await asyncio.to_thread(self._make, index)
+            self._agents[index] = await asyncio.to_thread(self._get_or_create_agent, index)
             answer: FollowResponse = await asyncio.wait_for(
                 self._agents[index].follow.remote(0), FOLLOW_S
             )
@@ -187,9 +197,9 @@ class AgentPool:
         """Watch exactly the members of the group, and create agents on new ones."""
         if group.spec is not self._spec.value:
             self._spec = PickledArgument(group.spec)
-        self._add(group.members)
+        self._add_nodes(group.members)
         self._holders |= group.membership.copy.indexes
-        self._stand_ins = [
+        self._leaving_holders = [
             place.index for place in group.membership.leaving if place.index in self._holders
         ]
         members = {place.index for place in group.members}
@@ -217,12 +227,12 @@ class AgentPool:
                 await self._poll(index, agent)
             except TimeoutError:
                 self._mark_missing(index, died=False)
-                await self._look_for_node(index)
+                await self._check_node_in_ray(index)
             except (ActorDiedError, OutOfMemoryError) as error:
                 if isinstance(error, OutOfMemoryError):
                     self.seen[index] = replace(self.seen[index], killed_for_memory=True)
-                # First, so that a lost node is not reported as a lost agent.
-                await self._look_for_node(index)
+                # Ask Ray first, so that a lost node is not reported as a lost agent.
+                await self._check_node_in_ray(index)
                 self._mark_missing(index, died=True)
                 await self._replace_agent(index)
             except Exception as error:  # keep polling whatever Ray raises
@@ -236,41 +246,49 @@ class AgentPool:
                 if not isinstance(error, RayActorError):
                     _log.warning("agent %s failed to answer: %s", index, error)
                 self._mark_missing(index, died=False)
-                await self._look_for_node(index)
+                await self._check_node_in_ray(index)
                 await asyncio.sleep(0.1)
 
     async def _poll(self, index: int, agent: Any) -> None:
-        known = self.seen[index].status
+        """Wait until the agent's status changes or its heartbeat is due, and record the status.
+
+        Raises TimeoutError if the answer is late, and Ray's errors.
+        """
+        last_status = self.seen[index].status
         wait_s = self._heartbeat_s
-        version = known.version if known else 0
+        last_version = last_status.version if last_status else 0
         status = await asyncio.wait_for(
-            agent.poll.remote(self.term, version, wait_s), wait_s + POLL_S
+            agent.poll.remote(self.term, last_version, wait_s), wait_s + POLL_S
         )
         self.heard(index, status)
-        # The node's other ranks will change too, and one answer can cover all.
-        if status.version != version and wait_s > SHORTEST_S:
+        # In a large job, pause after a change. The node's other ranks will soon change too, and
+        # one answer can then cover all.
+        is_large_job = wait_s > SHORTEST_S
+        if status.version != last_version and is_large_job:
             await asyncio.sleep(wait_s / 8)
 
     async def _replace_agent(self, index: int) -> None:
-        if self.closed:  # it ended on request
+        """Try once to create the agent of a node that has none, and make it follow our term."""
+        if self.closed:  # the agent has ended on request
             return
-        had_agent = self.seen[index].status is not None and index not in self._holders
+        # Users get an event only for a restarted agent that runs ranks.
+        is_restart = self.seen[index].status is not None and index not in self._holders
         try:
-            self._agents[index] = await asyncio.to_thread(self._make, index)
+            self._agents[index] = await asyncio.to_thread(self._get_or_create_agent, index)
             answer = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
-            if had_agent:
+            if is_restart:
                 label = self._places[index].label
                 text = f"node {label} has a new agent; its launcher is warming up"
-                self._say(AgentEvent(EventReason.COMPONENT_RESTARTED, text))
+                self._record_event(AgentEvent(EventReason.COMPONENT_RESTARTED, text))
             self.heard(index, answer.status)
         except NodeGone:
             await self._mark_node_lost(index)
         except Exception as error:
             _log.warning("agent %s cannot be created yet: %s", index, error)
-            await self._look_for_node(index)
+            await self._check_node_in_ray(index)
             await asyncio.sleep(0.05)
 
-    async def _look_for_node(self, index: int) -> None:
+    async def _check_node_in_ray(self, index: int) -> None:
         """Ask Ray whether the node of a silent agent is still alive."""
         alive = False
         try:
@@ -286,16 +304,17 @@ class AgentPool:
             self.seen[index] = replace(self.seen[index], alive=alive)
 
     async def _mark_node_lost(self, index: int) -> None:
+        """Record that a node has left the cluster, and by when its ranks have certainly ended."""
         if self.seen[index].node_lost:
             return
         ranks_ended = False
-        if is_only_machine():  # then we can end the ranks ourselves
+        if is_only_machine():  # the node ran on this machine, so we can end its ranks ourselves
             node_key = f"{self._key}.{index}"
             survivors = await asyncio.to_thread(clean_up_group, node_key, keep_snapshots=True)
             ranks_ended = not survivors
         ended_by = self._clock.now() + (0.0 if ranks_ended else RANKS_END_S)
         self.seen[index] = replace(self.seen[index], node_lost=True, ranks_ended_by=ended_by)
-        self._changed(True)
+        self._on_change(True)
 
     def heard(self, index: int, status: AgentStatus) -> None:
         """Record an agent's status, unless it is outdated."""
@@ -315,29 +334,37 @@ class AgentPool:
         self.seen[index] = AgentObservation(
             index, shift_to_local_clock(status, offset.seconds), heard_at=now
         )
-        self._changed(has_changed or was_missing)
+        self._on_change(has_changed or was_missing)
 
     def _report_new_events(self, status: AgentStatus, previous: AgentStatus | None) -> None:
-        known_notes = 0
-        known_jumps = 0
+        """Pass on the notes and curve jumps in ``status`` that ``previous`` did not have yet.
+
+        An event is marked as ``again`` if an earlier coordinator may have recorded it.
+        """
+        reported_notes = 0
+        reported_jumps = 0
         if previous is not None:
-            known_notes = previous.notes_left_out + len(previous.notes)
-            known_jumps = len(previous.jumps)
-        first_new_note = max(0, known_notes - status.notes_left_out)
+            reported_notes = previous.notes_left_out + len(previous.notes)
+            reported_jumps = len(previous.jumps)
+        # A status leaves out its oldest notes, and only counts them.
+        first_new_note = max(0, reported_notes - status.notes_left_out)
         for rank, reason, text in status.notes[first_new_note:]:
-            self._say(AgentEvent(reason, text, rank, again=not known_notes))
-        for generation, text in status.jumps[known_jumps:]:
-            self._say(AgentEvent(EventReason.CURVE_JUMPED, text, again=True, generation=generation))
+            self._record_event(AgentEvent(reason, text, rank, again=not reported_notes))
+        for generation, text in status.jumps[reported_jumps:]:
+            self._record_event(
+                AgentEvent(EventReason.CURVE_JUMPED, text, again=True, generation=generation)
+            )
 
     def _mark_missing(self, index: int, died: bool) -> None:
-        known = self.seen[index]
+        """Record that an agent does not respond. ``died``: its process is known to have ended."""
+        agent = self.seen[index]
         self.seen[index] = replace(
-            known, missing_since=known.missing_since or self._clock.now(), died=died or known.died
+            agent, missing_since=agent.missing_since or self._clock.now(), died=died or agent.died
         )
-        self._changed(True)
+        self._on_change(True)
 
     def excuse(self, lapse_s: float) -> None:
-        """Ignore a stall of this process in the silence of agents."""
+        """Shorten each agent's silence by ``lapse_s``, the time in which this process stalled."""
         for index, agent in self.seen.items():
             if agent.missing_since is not None:
                 self.seen[index] = replace(agent, missing_since=agent.missing_since + lapse_s)
@@ -356,10 +383,13 @@ class AgentPool:
     async def _send(
         self, index: int, order: PickledArgument[AgentOrder[ResponseT]], state: StatePayload
     ) -> ResponseT:
+        """Send a pickled order and return the answer. If that is a status, record it too."""
         agent = self._agents[index]
+        timeout_s = None if order.value.long else ORDER_S
         answer: ResponseT = await asyncio.wait_for(
-            agent.apply.remote(self.term, order, state), None if order.value.long else ORDER_S
+            agent.apply.remote(self.term, order, state), timeout_s
         )
+        # The agent may have been replaced while we waited.
         if isinstance(answer, AgentStatus) and self._agents[index] is agent:
             self.heard(index, answer)
         return answer
@@ -367,16 +397,17 @@ class AgentPool:
     async def call(
         self, order: AgentOrder[ResponseT], everyone: bool = False, without: Collection[int] = ()
     ) -> Mapping[int, ResponseT]:
-        """Send an order to the active nodes, or to all agents but copy holders.
+        """Send one order to the active nodes except ``without``, and return the answers by node.
 
-        A copy holder stands in if all active nodes are absent. See ``call_each``.
+        If that leaves none, it goes to the copy holder that hands over its copy. With ``everyone``,
+        it goes to all agents but copy holders. Raises the first error after all have answered.
         """
         if everyone:
             return await self.call_each(
                 {index: order for index in self._agents if index not in self._holders}
             )
         nodes = [index for index in self._spec.value.active_indexes if index not in without]
-        return await self.call_each(dict.fromkeys(nodes or self._stand_ins, order))
+        return await self.call_each(dict.fromkeys(nodes or self._leaving_holders, order))
 
     async def call_each(
         self, orders: Mapping[int, AgentOrder[ResponseT]], state: StatePayload = None
@@ -386,11 +417,11 @@ class AgentPool:
         Raises the first error after all answered.
         """
         indexes = [index for index in orders if index in self._agents]
-        distinct = {id(order): order for order in orders.values()}
-        pickled = {key: PickledArgument(order) for key, order in distinct.items()}
-        answers = await asyncio.gather(
-            *(self._send(i, pickled[id(orders[i])], state) for i in indexes), return_exceptions=True
-        )
+        # Many nodes get the same order, so pickle each distinct one only once.
+        orders_by_id = {id(order): order for order in orders.values()}
+        pickled_by_id = {key: PickledArgument(order) for key, order in orders_by_id.items()}
+        calls = (self._send(index, pickled_by_id[id(orders[index])], state) for index in indexes)
+        answers = await asyncio.gather(*calls, return_exceptions=True)
         by_node: dict[int, ResponseT] = {}
         for index, answer in zip(indexes, answers, strict=True):
             if isinstance(answer, BaseException):
@@ -399,11 +430,14 @@ class AgentPool:
         return by_node
 
     def each(self) -> list[Callable[[AgentOrder[Any]], Awaitable[Any]]]:
-        """Return ``call_one`` for each active node, in their order."""
+        """Return for each active node, in their order, a function that sends it an order."""
         return [partial(self.call_one, index) for index in self._spec.value.active_indexes]
 
     def save(self, state: SavedGroup, keepers: Iterable[int]) -> asyncio.Event:
-        """Send a state to its keepers. The event is set once one of them has it."""
+        """Send a state to the agents that keep it, in the background.
+
+        Returns an event that is set once one of them has accepted it.
+        """
         pickled = PickledArgument(state)
         accepted = asyncio.Event()
 
@@ -424,17 +458,19 @@ class AgentPool:
         Raises an error while it is cut off, so that it is not granted again yet.
         """
         is_holder = place.index in self._holders
+        timeout_s = HOLDER_S if is_holder else CLOSE_S
         try:
-            await asyncio.wait_for(
-                self.call_one(place.index, CloseAgent()), HOLDER_S if is_holder else CLOSE_S
-            )
-            clean = True
+            await asyncio.wait_for(self.call_one(place.index, CloseAgent()), timeout_s)
+            is_clean = True
         except Exception:
-            clean = False
-        await asyncio.to_thread(kill_holder if is_holder else release_node, self._key, place)
+            is_clean = False
+        remove_from_ray = kill_holder if is_holder else release_node
+        await asyncio.to_thread(remove_from_ray, self._key, place)
         self._agents.pop(place.index, None)
-        if not clean and not await self._sweep(place):
-            self._sweepers.append(asyncio.create_task(self._sweep_when_back(place)))
+        # If its agent has not cleaned up, do it without the agent: now, or when its machine is
+        # back.
+        if not is_clean and not await self._clean_up_node(place):
+            self._cleanup_tasks.append(asyncio.create_task(self._clean_up_when_back(place)))
         self.released.add(place.index)
 
     async def release_holders(self) -> bool:
@@ -449,14 +485,14 @@ class AgentPool:
             await asyncio.wait_for(asyncio.gather(*map(self.release, places)), 2 * HOLDER_S)
         return all(place.index in self.released for place in places)
 
-    async def _sweep(self, place: NodePlace) -> bool:
+    async def _clean_up_node(self, place: NodePlace) -> bool:
         """Clean up a node without its agent. Return False if its machine is gone."""
         if is_only_machine():
             await asyncio.to_thread(clean_up_group, f"{self._key}.{place.index}")
             return True
         return await run_in_thread(clean_up_machine, self._key, place)
 
-    async def _sweep_when_back(self, place: NodePlace) -> None:
+    async def _clean_up_when_back(self, place: NodePlace) -> None:
         """Clean up a lost machine once it has joined again.
 
         Orphan cleanup skips running groups, so the snapshots would stay until the job ends.
@@ -464,7 +500,7 @@ class AgentPool:
         while not self.closed:
             await asyncio.sleep(RETURN_CHECK_S)
             with contextlib.suppress(Exception):
-                if await self._sweep(place):
+                if await self._clean_up_node(place):
                     return
 
     async def leave(self) -> None:

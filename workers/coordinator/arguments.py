@@ -16,6 +16,7 @@ T = TypeVar("T")
 
 
 def split_arguments(*arguments: object) -> list[bytes]:
+    """Pickle the arguments, and cut the bytes into pieces that Ray sends inline."""
     data = pickle.dumps(arguments)
     return [data[start : start + PIECE] for start in range(0, len(data), PIECE)]
 

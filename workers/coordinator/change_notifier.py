@@ -21,8 +21,9 @@ class ChangeNotifier:
         recovered = [
             incident for incident in group.history.incidents if incident.recovered_at is not None
         ]
+        phase, _ = describe_phase(group)
         summary = (
-            describe_phase(group)[0],
+            phase,
             group.generation.number,
             len(group.history.incidents),
             len(recovered),
@@ -34,7 +35,8 @@ class ChangeNotifier:
             self._changed.set()
             self._changed = asyncio.Event()
 
-    async def after(self, seen: int) -> int:
-        while self.count <= seen:
+    async def after(self, last_count: int) -> int:
+        """Wait until more than ``last_count`` changes have happened, and return their number."""
+        while self.count <= last_count:
             await self._changed.wait()
         return self.count

@@ -60,14 +60,18 @@ class _AgentSilentError(Exception):
 class _PendingCommit:
     """A commit that may still finish after it was abandoned."""
 
-    def __init__(self, leads: Callable[[], bool]) -> None:
-        self._leads = leads
+    def __init__(self, is_generation_current: Callable[[], bool]) -> None:
+        self._is_generation_current = is_generation_current
         self.given_up = False
         self.record: CheckpointRecord | None = None
 
     def run(self, *arguments: Any) -> CheckpointRecord:
+        """Call ``commit_checkpoint`` with these arguments, and keep its record.
+
+        It writes no manifest if the generation has ended or the save was given up by then.
+        """
         self.record = commit_checkpoint(
-            *arguments, wanted=lambda: self._leads() and not self.given_up
+            *arguments, wanted=lambda: self._is_generation_current() and not self.given_up
         )
         return self.record
 
@@ -86,30 +90,34 @@ class CheckpointCommitter:
     now: Callable[[], float]
     calls: BoundedExecutor = field(default_factory=BoundedExecutor)  # to storage
     leading: int | None = None  # the generation that may commit
-    _tidying: asyncio.Task[None] | None = None  # after the newest abandoned write
+    _cleanup_task: asyncio.Task[None] | None = None  # after the newest abandoned write
 
     async def save(self, task: SaveCheckpoint) -> None:
-        """Save a checkpoint and report the result.
+        """Save a checkpoint, and report its success or failure.
 
-        Report a second one if storage commits it after the timeout.
+        If storage still commits it after a timeout, a late success follows the failure.
         """
         commit = _PendingCommit(lambda: self.leading == task.generation)
         try:
             self.report(CheckpointSaved(await self._write_and_commit(task, commit)))
         except Exception as error:
             commit.given_up = True
-            self.report(self._failure(task, getattr(error, "cause", None) or error))
-            if self._tidying is None or self._tidying.done():  # else this save has written nothing
-                self._tidying = asyncio.create_task(self._tidy(task, commit))
-            await asyncio.wait({self._tidying}, timeout=DISCARD_S)
+            cause = getattr(error, "cause", None) or error  # Ray wraps the error of an agent
+            self.report(self._classify_failure(task, cause))
+            # If an earlier cleanup still runs, this save has waited for it and written nothing.
+            if self._cleanup_task is None or self._cleanup_task.done():
+                self._cleanup_task = asyncio.create_task(self._clean_up_failed_write(task, commit))
+            await asyncio.wait({self._cleanup_task}, timeout=DISCARD_S)
 
     async def _write_and_commit(
         self, task: SaveCheckpoint, commit: _PendingCommit
     ) -> CheckpointRecord:
-        started = self.now()
+        """Claim the job's folder, let the nodes write their shares, then write the manifest."""
+        started_at = self.now()
         spec = self.spec
-        if self._tidying is not None:  # it may remove the folder that this save writes
-            await asyncio.wait_for(asyncio.shield(self._tidying), STALL_S)
+        if self._cleanup_task is not None:  # it may remove the folder that this save writes
+            await asyncio.wait_for(asyncio.shield(self._cleanup_task), STALL_S)
+        # Earlier calls to storage may still run after their timeout.
         await asyncio.wait_for(self.calls.settled(), STALL_S)
         await self.require_mounted()
         owner = FolderOwner(spec.job_id, spec.attempt, task.generation)
@@ -138,7 +146,7 @@ class CheckpointCommitter:
             task.step,
             spec.world_size,
             shares,
-            started,
+            started_at,
             self.now(),
             task.is_base,
             limit_s=STALL_S,
@@ -150,7 +158,8 @@ class CheckpointCommitter:
             require_mounted, self.spec.storage_url, self.spec.owns_folder, limit_s=STALL_S
         )
 
-    def _failure(self, task: SaveCheckpoint, error: BaseException) -> TaskFailed:
+    def _classify_failure(self, task: SaveCheckpoint, error: BaseException) -> TaskFailed:
+        """Turn the error of a save into a result that tells the policy what is to blame."""
         if isinstance(error, TimeoutError):
             return TaskFailed(task, str(error) or self._describe_stall(), storage_away=True)
         if isinstance(error, UnusableSnapshot):
@@ -163,14 +172,17 @@ class CheckpointCommitter:
         url = self.spec.storage_url
         return TaskFailed(
             task,
-            _failure_text(error, url),
+            _describe_write_error(error, url),
             unwanted=isinstance(error, WriteAbandonedError),
             is_full=isinstance(error, StorageFull),
             storage_away=_is_from_storage(error, url),
         )
 
-    async def _tidy(self, task: SaveCheckpoint, commit: _PendingCommit) -> None:
-        """Remove the files of an abandoned write once no thread uses them."""
+    async def _clean_up_failed_write(self, task: SaveCheckpoint, commit: _PendingCommit) -> None:
+        """Remove the files of an abandoned write once no thread uses them.
+
+        If its commit has succeeded after all, report that instead.
+        """
         await self.calls.settled()
         if commit.record is not None:
             self.report(CheckpointSaved(commit.record, late=True))
@@ -192,30 +204,35 @@ class CheckpointCommitter:
         After STALL_S without progress, abandon them and raise TimeoutError or _AgentSilentError.
         """
         order = WriteShare(task.step, task.generation, task.repairs, task.is_base)
-        work = asyncio.ensure_future(self.call(order, without=task.absent))
-        last = None
-        moved_at = time.monotonic()
-        while not work.done():
-            await asyncio.wait({work}, timeout=PROGRESS_CHECK_S)
+        writes = asyncio.ensure_future(self.call(order, without=task.absent))
+        last_progress = None
+        progressed_at = time.monotonic()
+        while not writes.done():
+            await asyncio.wait({writes}, timeout=PROGRESS_CHECK_S)
             progress = self.progress()
             if self.leading != task.generation:
-                await self._abandon(task, work)
+                await self._abandon(task, writes)
                 raise WriteAbandonedError(f"generation {task.generation} ended before the commit")
-            if progress != last:
-                last = progress
-                moved_at = time.monotonic()
-            elif not work.done() and time.monotonic() - moved_at > STALL_S:
-                if not await self._abandon(task, work):
+            if progress != last_progress:
+                last_progress = progress
+                progressed_at = time.monotonic()
+            elif not writes.done() and time.monotonic() - progressed_at > STALL_S:
+                all_agents_respond = await self._abandon(task, writes)
+                if not all_agents_respond:
                     raise _AgentSilentError
                 text = self._describe_stall()
-                if last is not None:
-                    text += f" ({last.bytes} of {last.total_bytes} bytes were written)"
+                if last_progress is not None:
+                    written = f"{last_progress.bytes} of {last_progress.total_bytes}"
+                    text += f" ({written} bytes were written)"
                 raise TimeoutError(text)
-        return [share for shares in work.result().values() for share in shares]
+        return [share for shares in writes.result().values() for share in shares]
 
-    async def _abandon(self, task: SaveCheckpoint, work: asyncio.Future[Any]) -> bool:
-        """Abandon the write. Return whether all agents confirm. They do even if storage hangs."""
-        work.cancel()
+    async def _abandon(self, task: SaveCheckpoint, writes: asyncio.Future[Any]) -> bool:
+        """Tell the agents to abandon the write, and return whether all have confirmed that.
+
+        They confirm even if storage hangs, so False means that an agent is silent.
+        """
+        writes.cancel()
         with contextlib.suppress(Exception):
             await asyncio.wait_for(
                 self.call(AbandonShare(task.step), without=task.absent), ABANDON_S
@@ -242,7 +259,7 @@ def _is_from_storage(error: BaseException, storage_url: str) -> bool:
     return isinstance(error, OSError) or local_path(storage_url) is None
 
 
-def _failure_text(error: BaseException, storage_url: str) -> str:
+def _describe_write_error(error: BaseException, storage_url: str) -> str:
     """Describe a failed write: path, cause and remedy."""
     if isinstance(error, StateError | RuntimeError | NotMounted):
         return str(error)

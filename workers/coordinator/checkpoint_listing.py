@@ -43,7 +43,7 @@ from workers.system.private_files import explain_planted
 
 _log = logging.getLogger(__name__)
 READ_S = 30.0  # list again after this long without an answer
-USED_IN = frozenset({CoordinatorState.LOCATING, CoordinatorState.STAGING})
+STAGES_THAT_USE_LISTING = frozenset({CoordinatorState.LOCATING, CoordinatorState.STAGING})
 
 
 @dataclass
@@ -63,11 +63,11 @@ class CatalogReader:
     after_rollbacks: tuple[int, int] = (0, 0)
     refused: str | None = None
     run_ended: RunEnded | None = None
-    _swept_generation: int | None = None  # the base checkpoints before it were removed
-    # The writes, by kept step or rollback.
-    _marks: dict[int | Rollback, Future[None]] = field(default_factory=dict)
-    # The newest read, by generation.
-    _last_steps: dict[int, Future[LastStep | None]] = field(default_factory=dict)
+    _bases_removed_before: int | None = None  # a generation
+    # The newest write of each mark, by its kept step or its rollback.
+    _mark_writes: dict[int | Rollback, Future[None]] = field(default_factory=dict)
+    # The read of ``last_step``, by generation. Only the newest is kept.
+    _last_step_reads: dict[int, Future[LastStep | None]] = field(default_factory=dict)
 
     @property
     def last_step(self) -> LastStep | None:
@@ -75,44 +75,58 @@ class CatalogReader:
 
         No recovery waits for it. Without it, the incident's figures are still lower bounds.
         """
-        read = self._last_steps.get(self.group().generation.number)
-        return read.result() if read and read.done() and not read.exception() else None
+        read = self._last_step_reads.get(self.group().generation.number)
+        if read is None or not read.done() or read.exception():
+            return None
+        return read.result()
 
     def keep_up(self) -> None:
-        """Drop the listing and the base checkpoint when the recovery is over, and write marks.
+        """Do the background work in storage that the group's new state calls for.
 
-        Call this after each decision.
+        Call this after each decision. Once a recovery is over, it drops the listing and removes the
+        base checkpoints. It also reads ``last_step`` if needed, and writes the marks for a kept
+        checkpoint and for rollbacks.
         """
         group = self.group()
         generation = group.generation.number
-        if group.stage not in USED_IN:
+        if group.stage not in STAGES_THAT_USE_LISTING:
             self.found = None
             self.problem = None
         has_recovered = group.stage in (CoordinatorState.TRAINING, CoordinatorState.CLOSING)
-        if has_recovered and generation != self._swept_generation:
-            self._swept_generation = generation
+        if has_recovered and generation != self._bases_removed_before:
+            self._bases_removed_before = generation
             # If this fails, the next generation tries again.
             start_thread(remove_bases, self.spec.storage_url, self.spec.attempt, generation)
-        if needs_last_step(group) and generation not in self._last_steps:
-            before = (self.spec.attempt, generation)
-            read = start_thread(lambda: SegmentStore(self.spec.storage_url, before).last_step())
-            self._last_steps = {generation: read}
+        if needs_last_step(group) and generation not in self._last_step_reads:
+            current_generation_id = (self.spec.attempt, generation)
+            read = start_thread(
+                lambda: SegmentStore(self.spec.storage_url, current_generation_id).last_step()
+            )
+            self._last_step_reads = {generation: read}
         if group.stored.kept_step is not None:
-            self._mark(mark_kept, group.stored.kept_step)
+            self._start_writing_mark(mark_kept, group.stored.kept_step)
         for rollback in group.protection.rollbacks:
-            self._mark(mark_abandoned, rollback)
+            self._start_writing_mark(mark_abandoned, rollback)
 
-    def _mark(self, write_mark: Callable[[str, Any], None], subject: int | Rollback) -> None:
+    def _start_writing_mark(
+        self, write_mark: Callable[[str, Any], None], subject: int | Rollback
+    ) -> None:
+        """Write the mark about ``subject`` in a thread, unless that is done or in progress."""
+
         def write_if_mounted() -> None:
             require_mounted(self.spec.storage_url, self.group().spec.owns_folder)
             write_mark(self.spec.storage_url, subject)
 
-        write = self._marks.get(subject)
+        write = self._mark_writes.get(subject)
         if write is None or (write.done() and write.exception()):
-            self._marks[subject] = start_thread(write_if_mounted)
+            self._mark_writes[subject] = start_thread(write_if_mounted)
 
     async def read(self, asked_at: float) -> None:
-        """List the checkpoints. Errors are kept in ``problem`` and ``refused``."""
+        """List the checkpoints, and read what earlier attempts have left in storage.
+
+        Errors end up in ``problem`` and ``refused``. ``asked_at`` is when the group began to look
+        for its state. If it has moved on since then, the results are dropped.
+        """
         entries = None
         past_generation = -1
         refused = None
@@ -120,7 +134,7 @@ class CatalogReader:
         run_ended = None
         try:
             spec = replace(self.spec, owns_folder=self.group().spec.owns_folder)
-            listed = await run_in_thread(
+            listing = await run_in_thread(
                 read_catalog,
                 spec,
                 self.group().generation.number,
@@ -130,11 +144,11 @@ class CatalogReader:
             run_ended = await run_in_thread(
                 read_outcome, self.spec.storage_url, self.spec.job_id, limit_s=READ_S
             )
-            if spec.inherits is not None:
+            if spec.inherits is not None:  # a rollback may have abandoned the inherited snapshots
                 self.after_rollbacks = await run_in_thread(
                     first_after_rollbacks, spec.storage_url, limit_s=READ_S
                 )
-            entries, past_generation = listed
+            entries, past_generation = listing
         except Fenced as error:
             refused = str(error)
         except TimeoutError:
@@ -162,7 +176,7 @@ class CatalogReader:
         if group.result.outcome not in FINAL_OUTCOMES:
             return
         spec = self.spec
-        sheet = build_timesheet(group, group.time_account.until)
+        timesheet = build_timesheet(group, group.time_account.until)
         ended = RunEnded(
             spec.job_id,
             spec.attempt,
@@ -171,7 +185,7 @@ class CatalogReader:
             Reason(group.result.reason),
             group.result.message,
             group.result.ended_at,
-            sheet,
+            timesheet,
         )
         try:
             await run_in_thread(
@@ -207,6 +221,7 @@ def read_catalog(
     require_mounted(spec.storage_url, is_claimed=True)  # it may have gone during the listing
     abandons = (protection or ProtectionState()).abandons
     abandoned = (ref.abandoned or abandons(ref.step, ref.attempt, ref.generation) for ref in refs)
+    # Until the job has a checkpoint of its own that no rollback has abandoned, it uses its origin.
     if spec.origin is not None and all(abandoned):
         return to_catalog_entries(read_origin(spec.origin)), past_generation
     entries = list(to_catalog_entries(refs))
@@ -218,12 +233,20 @@ def read_catalog(
 
 def to_catalog_entries(listed: Iterable[CheckpointRef]) -> tuple[CatalogEntry, ...]:
     """Convert a catalog for ``workers.policy``."""
-    return tuple(map(_convert, listed))
+    return tuple(map(_to_catalog_entry, listed))
 
 
-def _convert(ref: CheckpointRef) -> CatalogEntry:
-    entry = CatalogEntry(ref.url, ref.step, ref.problem, ref.finite, ref.manifest)
-    entry = replace(entry, abandoned=ref.abandoned, attempt=ref.attempt, generation=ref.generation)
+def _to_catalog_entry(ref: CheckpointRef) -> CatalogEntry:
+    entry = CatalogEntry(
+        ref.url,
+        ref.step,
+        ref.problem,
+        ref.finite,
+        ref.manifest,
+        abandoned=ref.abandoned,
+        attempt=ref.attempt,
+        generation=ref.generation,
+    )
     if ref.record:
         return replace(entry, world_size=ref.record.world_size, ruined=ref.record.ruined)
     return entry
@@ -234,20 +257,22 @@ def read_origin(origin: Origin) -> list[CheckpointRef]:
 
     Raises Fenced, OSError.
     """
-    if not origin.job_id:
+    if not origin.job_id:  # ``start_from.path`` has named a single checkpoint
         return [find_imported_checkpoint(origin.url, origin.step)]
-    storage_url, _, name = origin.url.rsplit("/", 2)
+    storage_url, _, folder_name = origin.url.rsplit("/", 2)
     try:
         _refuse_planted(origin, storage_url)
-    except FileNotFoundError:
+    except FileNotFoundError:  # the other job's folder is gone
         return []
-    named = parse_folder_name(name)
+    origin_id = parse_folder_name(folder_name)  # (step, attempt, generation)
     refs = []
     for ref in list_checkpoints(storage_url):
-        if named is not None and age_key(ref.step, ref.attempt, ref.generation) > age_key(*named):
-            continue
+        ref_age = age_key(ref.step, ref.attempt, ref.generation)
+        if origin_id is not None and ref_age > age_key(*origin_id):
+            continue  # it is newer than the origin
         if origin.is_of_other_project and ref.step > origin.step:
             continue  # the ranks would trust a later step as the job's own
+        # The origin itself stays usable even if its job has abandoned it.
         abandoned = ref.abandoned and ref.url != origin.url
         refs.append(_reject_foreign(replace(ref, abandoned=abandoned), origin.job_id))
     return refs
@@ -256,6 +281,7 @@ def read_origin(origin: Origin) -> list[CheckpointRef]:
 def _refuse_planted(origin: Origin, storage_url: str) -> None:
     """Raise Fenced if the ranks would trust a checkpoint that another user has made."""
     folder = local_path(storage_url)
+    # An object store has no Unix owners, and the ranks do not trust another project anyway.
     if folder is None or origin.is_of_other_project:
         return
     planted = explain_planted(folder)
@@ -266,6 +292,7 @@ def _refuse_planted(origin: Origin, storage_url: str) -> None:
 
 
 def _reject_foreign(ref: CheckpointRef, job_id: str) -> CheckpointRef:
+    """Return the checkpoint, marked as damaged if another job than ``job_id`` has written it."""
     if ref.record is None or ref.record.job_id == job_id:
         return ref
     text = f"it belongs to job {ref.record.job_id} and was copied here. Remove it"

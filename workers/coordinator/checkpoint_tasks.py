@@ -56,14 +56,15 @@ MIN_BYTES_PER_S = 10e6  # slowest accepted speed of reading back, per node
 ShareVerifier = Callable[[VerifyShare], Awaitable[CheckpointProblem | None]]
 
 
-NAMING_S = 10.0
+NAME_DIFFERENCE_S = 10.0
 RESTORE_TEST_S = 330.0  # for a restore test; agents give up sooner
 
 
 class CheckpointTasks:
     """Runs checkpoint tasks, and collects their results for the next decision.
 
-    ``each``: see ``AgentPool``. ``progress``: see ``CheckpointCommitter``.
+    ``call`` sends an order to all active nodes. ``each`` returns a function for each of them that
+    sends an order only there. ``progress`` returns how much of a checkpoint they have written.
     ``changed`` is called after each result and each task.
     """
 
@@ -78,12 +79,12 @@ class CheckpointTasks:
     ) -> None:
         self._spec = spec
         self._call = call
-        self._each = each
+        self._list_node_verifiers = each
         self._changed = changed
         self.committer = CheckpointCommitter(spec, call, progress, self._report, now)
         self._calls = self.committer.calls
         self._results: list[TaskResult] = []
-        self._drilled: set[str] = set()
+        self._drilled_urls: set[str] = set()
         self.running: dict[CheckpointTask, asyncio.Task[None]] = {}
 
     @property
@@ -92,9 +93,9 @@ class CheckpointTasks:
 
     def results(self) -> tuple[TaskResult, ...]:
         """Return the results since the last call."""
-        new = tuple(self._results)
+        results = tuple(self._results)
         self._results = []
-        return new
+        return results
 
     def start(self, task: CheckpointTask) -> None:
         if task not in self.running:
@@ -105,6 +106,7 @@ class CheckpointTasks:
         self._changed()
 
     async def _run(self, task: CheckpointTask) -> None:
+        """Run a task and report its result. Any error becomes a ``TaskFailed``."""
         try:
             match task:
                 case SaveCheckpoint():
@@ -130,30 +132,36 @@ class CheckpointTasks:
             self._changed()
 
     async def _name_difference(self, task: NameDifference) -> DifferenceNamed:
+        """Find the arrays in which the replicas of two ranks differ. On errors, name none."""
         with contextlib.suppress(Exception):  # the difference counts without a name too
             answers = await asyncio.wait_for(
-                self._call(ReadArrayDigests(task.step, task.ranks)), NAMING_S
+                self._call(ReadArrayDigests(task.step, task.ranks)), NAME_DIFFERENCE_S
             )
-            by_rank = {
+            digests_by_rank = {
                 rank: arrays for answer in answers.values() for rank, arrays in answer.items()
             }
-            return DifferenceNamed(name_arrays(*(by_rank[rank] for rank in task.ranks)))
+            return DifferenceNamed(name_arrays(*(digests_by_rank[rank] for rank in task.ranks)))
         return DifferenceNamed("")
 
     async def _read_back(self, task: VerifyCheckpoint) -> CheckpointVerified:
-        begun = time.monotonic()
-        problem = await read_back_checkpoint(task.url, self._each(), self._calls)
+        """Verify a checkpoint in storage. If it is intact, also list all others for retention.
+
+        Raises OSError if it cannot be read, which says nothing about damage.
+        """
+        started_at = time.monotonic()
+        problem = await read_back_checkpoint(task.url, self._list_node_verifiers(), self._calls)
         if problem is not None and problem.why is not RestoreRejection.DAMAGED:
             raise OSError(f"{task.url}: {problem}")
-        seconds = time.monotonic() - begun
+        seconds = time.monotonic() - started_at
         await self.committer.require_mounted()  # or missing files would count as damage
-        if problem is not None or task.drilled:
-            return CheckpointVerified(task, None if problem is None else str(problem), seconds)
+        damage = None if problem is None else str(problem)
+        if damage is not None or task.drilled:  # no retention follows, so it needs no listing
+            return CheckpointVerified(task, damage, seconds)
         refs = await self._calls.make(list_checkpoints, self._spec.storage_url, limit_s=STALL_S)
         kept_steps = await self._calls.make(
             list_kept_steps, self._spec.storage_url, limit_s=STALL_S
         )
-        return CheckpointVerified(task, None, seconds, to_catalog_entries(refs), kept_steps)
+        return CheckpointVerified(task, damage, seconds, to_catalog_entries(refs), kept_steps)
 
     async def _prune(self, urls: tuple[str, ...]) -> CheckpointsPruned:
         """Remove checkpoints, then the frozen files that only they needed.
@@ -189,16 +197,16 @@ class CheckpointTasks:
         Raises ValueError if there is none, or it is pinned.
         """
         refs = await self._calls.make(list_checkpoints, self._spec.storage_url, limit_s=STALL_S)
-        spoiled = {*damaged, *self._drilled}
-        intact = [ref for ref in refs if ref.record is not None and ref.url not in spoiled]
+        damaged_urls = {*damaged, *self._drilled_urls}
+        intact = [ref for ref in refs if ref.record is not None and ref.url not in damaged_urls]
         if not intact:
             raise ValueError("there is no intact checkpoint to damage. Wait for the next one")
         newest = intact[0]
-        self._drilled.add(newest.url)
+        self._drilled_urls.add(newest.url)
         try:
             damage = await self._calls.make(corrupt_byte, newest.url, limit_s=STALL_S)
         except Exception:
-            self._drilled.discard(newest.url)
+            self._drilled_urls.discard(newest.url)
             raise
         self.start(VerifyCheckpoint(newest.url, drilled=True))
         return (
@@ -224,9 +232,13 @@ async def read_back_checkpoint(
         return classify_read_error(error)
     shares: dict[int, list[FileEntry]] = {}
     for file in files:
+        # The job may have fewer nodes now than when it wrote the file.
         shares.setdefault(file.node % len(readers), []).append(file)
-    asked = (_ask(readers[node], VerifyShare(url, tuple(share))) for node, share in shares.items())
-    answers = await asyncio.gather(*asked, return_exceptions=True)
+    calls_to_nodes = (
+        _verify_share(readers[node], VerifyShare(url, tuple(share)))
+        for node, share in shares.items()
+    )
+    answers = await asyncio.gather(*calls_to_nodes, return_exceptions=True)
     problems = [answer for answer in answers if isinstance(answer, CheckpointProblem)]
     if problems:
         damage = [problem for problem in problems if problem.why is RestoreRejection.DAMAGED]
@@ -234,15 +246,18 @@ async def read_back_checkpoint(
     for share, answer in zip(shares.values(), answers, strict=True):
         if answer is None:  # the node has verified its share
             continue
-        problem = await calls.make(verify_checkpoint, url, share, limit_s=_limit_s(share))
+        problem = await calls.make(
+            verify_checkpoint, url, share, limit_s=_read_back_timeout_s(share)
+        )
         if problem:
             return problem
     return None
 
 
-async def _ask(reader: ShareVerifier, order: VerifyShare) -> CheckpointProblem | None:
-    return await asyncio.wait_for(reader(order), _limit_s(order.files))
+async def _verify_share(reader: ShareVerifier, order: VerifyShare) -> CheckpointProblem | None:
+    return await asyncio.wait_for(reader(order), _read_back_timeout_s(order.files))
 
 
-def _limit_s(files: Sequence[FileEntry]) -> float:
+def _read_back_timeout_s(files: Sequence[FileEntry]) -> float:
+    """Return the seconds that reading these files may take at the slowest accepted speed."""
     return STALL_S + sum(file.bytes for file in files) / MIN_BYTES_PER_S

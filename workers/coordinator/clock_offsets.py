@@ -14,19 +14,21 @@ from workers.contract.messages import RankReport
 ALIKE_S = 0.25  # smaller offsets count as zero
 JUMP_S = 2.0  # if the offset grows by more, the clock was changed; the message was not just late
 
-_TIMES = tuple(field.name for field in fields(RankReport) if field.name.endswith("_at"))
+_TIME_FIELDS = tuple(field.name for field in fields(RankReport) if field.name.endswith("_at"))
 
 
 @dataclass
 class ClockOffset:
-    """Seconds that a node's clock is behind ours.
+    """Estimates by how many seconds a node's clock is behind ours.
 
-    The smallest difference seen has the least message delay.
+    Each status gives a sample: the true offset plus the delay of the message. So the smallest
+    sample is the best.
     """
 
     smallest: float | None = None
 
     def heard(self, status: AgentStatus, now: float) -> None:
+        """Take a sample from a status that has arrived at ``now``."""
         if status.at is None:
             return
         offset_s = now - status.at
@@ -35,7 +37,10 @@ class ClockOffset:
 
     @property
     def seconds(self) -> float:
-        return 0.0 if self.smallest is None or abs(self.smallest) < ALIKE_S else self.smallest
+        """The offset to apply: 0 if it is unknown or negligible."""
+        if self.smallest is None or abs(self.smallest) < ALIKE_S:
+            return 0.0
+        return self.smallest
 
 
 def shift_to_local_clock(status: AgentStatus, offset: float) -> AgentStatus:
@@ -46,5 +51,5 @@ def shift_to_local_clock(status: AgentStatus, offset: float) -> AgentStatus:
 
 
 def _shift_times(rank: RankReport, offset: float) -> RankReport:
-    times = {name: getattr(rank, name) for name in _TIMES}
+    times = {name: getattr(rank, name) for name in _TIME_FIELDS}
     return replace(rank, **{name: at + offset for name, at in times.items() if at is not None})

@@ -51,44 +51,58 @@ TIME_ACCOUNT_S = 60.0  # between saves, if only steps and account change
 TAKE_OVER_S = 10.0
 FIND_S = 60.0  # the same for a new group, or while an agent may know a newer state
 
+_NO_STAMP = (0, 0)  # of an agent that has seen no state
+
 # The state is saved before these orders, or with them.
 FollowsState = StopRanks | LaunchGeneration | AllowRestore | ChangeActiveNodes | RestartRank
 
 
 def _find_newest_state(
-    answers: Collection[FollowResponse], keepers: int
+    answers: Collection[FollowResponse], max_keepers: int
 ) -> tuple[SavedGroup | None, bool]:
-    """Return the newest state, and whether an order may have followed from a newer one."""
+    """Return the newest state among the agents' answers, and whether it may be outdated.
+
+    It is outdated if an order may have followed from a newer state, whose keepers are gone.
+    """
     states = (answer.state for answer in answers if answer.state is not None)
-    kept = max(states, key=lambda state: state.stamp, default=None)
-    # A spare gets no stamps, so it cannot tell whether it is still a keeper.
-    if kept and len(kept.group.members) > keepers:
-        witnesses = {answer.status.index for answer in answers if answer.stamp > (0, 0)}
-        if witnesses.isdisjoint(kept.group.spec.active_indexes):
-            return kept, True
-    kept_stamp = kept.stamp if kept else (0, 0)
-    return kept, any(answer.stamp > kept_stamp for answer in answers)
+    newest = max(states, key=lambda state: state.stamp, default=None)
+    # If not all members are keepers, an active node must vouch for the state. A spare gets no
+    # stamps, so it cannot tell whether it is still a keeper.
+    if newest and len(newest.group.members) > max_keepers:
+        nodes_with_stamp = {answer.status.index for answer in answers if answer.stamp > _NO_STAMP}
+        if nodes_with_stamp.isdisjoint(newest.group.spec.active_indexes):
+            return newest, True
+    newest_stamp = newest.stamp if newest else _NO_STAMP
+    has_seen_newer = any(answer.stamp > newest_stamp for answer in answers)
+    return newest, has_seen_newer
 
 
 def takeover_timeout_s(
-    found: Collection[FollowResponse],
+    answers: Collection[FollowResponse],
     missing: Collection[int],
     ending: bool,
     keepers: int = KEEPERS,
 ) -> float:
-    """Return how many seconds a takeover waits for the ``missing`` agents."""
-    kept, outdated = _find_newest_state(found, keepers)
+    """Return how many seconds a takeover waits for the ``missing`` agents.
+
+    It waits longer while one of them may have a newer state than the ``answers`` so far, unless the
+    group is ``ending``.
+    """
+    state, is_outdated = _find_newest_state(answers, keepers)
     if ending:
         return TAKE_OVER_S
-    if kept is None or outdated:
+    if state is None or is_outdated:
         return FIND_S
     # A silent node that was not active may have replaced an active one, and know a newer state.
-    all_were_active = set(missing) <= set(kept.group.spec.active_indexes)
+    all_were_active = set(missing) <= set(state.group.spec.active_indexes)
     return TAKE_OVER_S if all_were_active else FIND_S
 
 
 def _with_progress_of(saved: Group, group: Group) -> Group:
-    """Return the group with the saved values of what changes too often to save each change."""
+    """Return the group with its steps and its time account set back to those of ``saved``.
+
+    These change too often to save each change, so a comparison must ignore them.
+    """
     later = group.protection.later_stage
     saved_later = saved.protection.later_stage
     if later and saved_later:
@@ -120,46 +134,57 @@ class CoordinatorCore:
         self.revision = spec.revision
         self.keepers: dict[int, str | None] = {}  # index -> incarnation
         self._fence = fence
-        self._most_keepers = keepers
+        self._max_keepers = keepers
         self._saved: Group | None = None
         self._takeover_generation: int | None = None
-        self._ranks_reported: tuple[tuple[GroupPhase, int] | None, float] = None, now
+        # The phase and generation of the last report that included the ranks, and its time.
+        self._ranks_reported_in: tuple[GroupPhase, int] | None = None
+        self._ranks_reported_at = now
 
-    def take_over(self, found: Collection[FollowResponse], now: float) -> float:
-        """Continue from the newest state, with a higher term.
+    def take_over(self, answers: Collection[FollowResponse], now: float) -> float:
+        """Continue from the newest state that the agents have, with a higher term.
 
-        Return the time to which the clock must advance: deadlines in that state
-        use the clock of the previous coordinator.
+        If a newer state was lost, end the attempt. Returns the time to which the clock must
+        advance, because the deadlines in that state use the clock of the previous coordinator.
         """
-        kept, outdated = _find_newest_state(found, self._most_keepers)
-        self._takeover_generation = kept.group.generation.number if kept else None
-        known_term = max((max(answer.term, answer.stamp[0]) for answer in found), default=0)
+        state, is_outdated = _find_newest_state(answers, self._max_keepers)
+        self._takeover_generation = state.group.generation.number if state else None
+        highest_term = 0
+        for answer in answers:
+            stamp_term, _ = answer.stamp
+            highest_term = max(highest_term, answer.term, stamp_term)
         # The clock keeps terms growing even if no agent remembers them.
-        self.term = max(known_term + 1, int(now))
-        group = kept.group if kept else self.group
+        self.term = max(highest_term + 1, int(now))
+        group = state.group if state else self.group
         group = group.with_log(next_seq=self.term * TERM_NUMBERS)
-        now = max(now, kept.at) if kept else now
-        if outdated and group.result.outcome is None:
-            newest = max(group.generation.number, *(answer.status.generation for answer in found))
-            group = group.with_generation(number=newest).with_result(is_outdated=True)
+        now = max(now, state.at) if state else now
+        if is_outdated and group.result.outcome is None:
+            launched = (answer.status.generation for answer in answers)
+            newest_generation = max(group.generation.number, *launched)
+            group = group.with_generation(number=newest_generation).with_result(is_outdated=True)
             group = group.close(now, Outcome.LOST, Reason.NODE_LOST, STATE_LOST)
-        elif kept is not None:
+        elif state is not None:
             group = group.with_event(
                 now, EventReason.COMPONENT_RESTARTED, "a new coordinator took over"
             )
         self.group = group
         return now
 
-    def decide(self, seen: GroupObservation, now: float) -> tuple[GroupDecision, bool]:
-        """Return the decision, and whether its state must be saved."""
+    def decide(self, observation: GroupObservation, now: float) -> tuple[GroupDecision, bool]:
+        """Let the policy decide, and keep the group's new state.
+
+        Returns the decision, and whether the caller must send that state to the keepers.
+        """
         before = self.group
         decision = decide_group(
-            before, replace(seen, end=self.end_request, grant=self.grant, fence=self._fence), now
+            before,
+            replace(observation, end=self.end_request, grant=self.grant, fence=self._fence),
+            now,
         )
         self.group = decision.group
         if self.group != before:
             self.version += 1
-        keepers = self._choose_keepers((*seen.agents, *seen.others))
+        keepers = self._choose_keepers((*observation.agents, *observation.others))
         if keepers == self.keepers and self._is_saved(self.group):
             return decision, False
         self._saved = _strip_for_saving(self.group)
@@ -172,19 +197,27 @@ class CoordinatorCore:
         saved = self._saved
         if saved is None:
             return False
-        if group.time_account.until // TIME_ACCOUNT_S != saved.time_account.until // TIME_ACCOUNT_S:
+        # Even progress alone is saved once in each period of TIME_ACCOUNT_S.
+        period = group.time_account.until // TIME_ACCOUNT_S
+        saved_period = saved.time_account.until // TIME_ACCOUNT_S
+        if period != saved_period:
             return False
         return _with_progress_of(saved, _strip_for_saving(group)) == saved
 
     def _choose_keepers(self, agents: tuple[AgentObservation, ...]) -> dict[int, str | None]:
-        """Take a responding agent from each stretch of members, so keepers rarely share a rack."""
+        """Choose the agents that keep the saved state. Returns their incarnations by node.
+
+        It cuts the members into equal stretches and takes the first responding agent of each, so
+        that keepers rarely share a rack. If none responds, it takes the first, with the incarnation
+        None.
+        """
         responding = {
             agent.index: agent.status.incarnation
             for agent in agents
             if agent.status and agent.missing_since is None and not agent.node_lost
         }
         members = [place.index for place in self.group.members]
-        count = min(self._most_keepers, len(members))
+        count = min(self._max_keepers, len(members))
         keepers = {}
         for number in range(count):
             start = number * len(members) // count
@@ -195,6 +228,7 @@ class CoordinatorCore:
         return keepers
 
     def saved(self, now: float) -> SavedGroup:
+        """Return the current state in the form that the keepers store."""
         return SavedGroup(self.term, self.sequence, _strip_for_saving(self.group), now)
 
     def recipients(self, action: CoordinatorAction) -> tuple[int, ...]:
@@ -220,9 +254,9 @@ class CoordinatorCore:
     # for the server
 
     def follow_server(self, fence: int | None) -> bool:
-        """Return whether a new server leads.
+        """Check the fencing token of a calling server, and return whether that server is new.
 
-        Raises StaleServer if its lease has expired. ``fence``: None for read access.
+        ``fence`` is None for read access. Raises StaleServer if the server's lease has expired.
         """
         newest = max(self._fence, self.group.fence)
         if fence is None or fence == newest:
@@ -236,11 +270,12 @@ class CoordinatorCore:
         return True
 
     def revise(self, revision: int, restart: RestartPolicy, now: float) -> bool:
-        """Take changed budgets.
+        """Apply the job's changed restart policy, and return whether it was accepted.
 
-        Return False if they are outdated, or if the takeover would overwrite them.
+        It is refused if it is outdated, or before the takeover, which would overwrite it.
         """
-        if not self.term or revision < self.group.spec.revision:
+        has_taken_over = self.term > 0
+        if not has_taken_over or revision < self.group.spec.revision:
             return False
         if revision > self.group.spec.revision:
             self.group = self.group.with_event(
@@ -261,34 +296,39 @@ class CoordinatorCore:
         else:
             self.end_request = EndRequest(now, grace_s, save, will_resume)
 
-    def _reports_ranks(self, phase: GroupPhase, now: float) -> bool:
-        """Return whether the server should get the ranks again.
+    def _claim_rank_report(self, phase: GroupPhase, now: float) -> bool:
+        """Return whether the next report should include the ranks, and if so, note that it does.
 
-        It gets those of a large job when the phase changes, and else seldom.
+        A small job always includes them. A large one does so when its phase or generation changes,
+        and otherwise at most RANKS_PER_SECOND on average.
         """
         interval_s = self.group.spec.processes / RANKS_PER_SECOND
         if interval_s <= 1 or phase is GroupPhase.ENDED:
             return True
         current = (phase, self.group.generation.number)
-        reported, reported_at = self._ranks_reported
-        if current == reported and now - reported_at < interval_s:
+        if current == self._ranks_reported_in and now - self._ranks_reported_at < interval_s:
             return False
-        self._ranks_reported = (current, now)
+        self._ranks_reported_in = current
+        self._ranks_reported_at = now
         self.version += 1  # the server may have seen this version without ranks
         return True
 
-    def report(self, seen: GroupObservation, now: float, stored: bool = False) -> GroupReport:
+    def report(
+        self, observation: GroupObservation, now: float, stored: bool = False
+    ) -> GroupReport:
         """Return the group's report for the server.
 
-        ``stored``: the caller stores the report, and keeps the ranks that it has if there are none.
+        ``stored``: the caller stores the report. It then keeps its last ranks if the report has
+        none, so a large job may leave them out.
         """
         group = self.group
         phase, message = describe_phase(group)
-        ranks = list_rank_reports(group, seen)
-        listed: tuple[RankReport, ...] = ()
-        if not stored or self._reports_ranks(phase, now):
-            listed = _list_reported_ranks(group, ranks)
-        statuses = [agent.status for agent in (*seen.agents[-1:], *seen.agents[:1]) if agent.status]
+        ranks = list_rank_reports(group, observation)
+        reported_ranks: tuple[RankReport, ...] = ()
+        if not stored or self._claim_rank_report(phase, now):
+            reported_ranks = _list_reported_ranks(group, ranks)
+        if not group.storage_wait:
+            message = group.result.message or message
         report = GroupReport(
             job_id=group.spec.job_id,
             attempt=group.spec.attempt,
@@ -296,21 +336,21 @@ class CoordinatorCore:
             generation=group.generation.number,
             phase=phase,
             reason=group.result.reason,
-            message=message if group.storage_wait else group.result.message or message,
+            message=message,
             waits_for_storage=group.storage_wait is not None,
-            ranks=correct_safe_steps(group, listed),
+            ranks=correct_safe_steps(group, reported_ranks),
             step=_find_slowest_step(group, ranks),
             best_step=group.progress.best_step,
             counted_step=group.progress.counted_step,
             longest_pause=group.progress.longest_pause,
-            metrics={name: value for status in statuses for name, value in status.metrics.items()},
+            metrics=_merge_metrics(observation.agents),
             failures=group.history.failures,
             incidents=group.history.incidents,
             events=group.log.events,
             checkpoints=group.stored.checkpoints,
             pruned=group.stored.pruned,
             checks=group.stored.checks,
-            saving=sum_save_progress((*seen.agents, *seen.others)),
+            saving=sum_save_progress((*observation.agents, *observation.others)),
             started_at=group.started_at,
             resumed_step=_find_resumed_step(group, ranks),
             restored_from=group.restore.source if group.restore else Source.NONE,
@@ -320,11 +360,11 @@ class CoordinatorCore:
             ended_at=group.result.ended_at,
             nodes=build_node_report(group) if self.term else None,
             timesheet=build_timesheet(group, now) if self.term else None,
-            run_ended=seen.run_ended,
+            run_ended=observation.run_ended,
             first_restore=group.first_restore,
             revision=self.revision,
             takeover_generation=self._takeover_generation,
-            all_ranks_ended=have_all_ranks_ended(group, seen),
+            all_ranks_ended=have_all_ranks_ended(group, observation),
             resumes=group.verification.resumes,
             protection=group.protection if self.term else None,
         )
@@ -332,10 +372,21 @@ class CoordinatorCore:
 
 
 def _list_reported_ranks(group: Group, ranks: Sequence[RankReport]) -> tuple[RankReport, ...]:
+    """Return the training and serving ranks for a report: ``ranks``, or else the last known."""
     listed = (*(ranks or group.ranks), *group.serving)
-    if group.spec.processes > RANKS_PER_SECOND:  # the server does not use these megabytes
+    # In a large job, the ranks' last log lines add up to megabytes that the server does not use.
+    if group.spec.processes > RANKS_PER_SECOND:
         return tuple(replace(rank, tail="") if rank.tail else rank for rank in listed)
     return listed
+
+
+def _merge_metrics(agents: Sequence[AgentObservation]) -> dict[str, float]:
+    """Return the newest metrics of the first and the last node. On equal names, the first wins."""
+    metrics: dict[str, float] = {}
+    for agent in (*agents[-1:], *agents[:1]):
+        if agent.status:
+            metrics.update(agent.status.metrics)
+    return metrics
 
 
 def _find_slowest_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
@@ -347,6 +398,10 @@ def _find_slowest_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
 
 
 def _find_resumed_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
+    """Return the step from which this generation has continued, or None if that is unknown.
+
+    If the script reports no steps and KeepStep has restored nothing, its optimizer's count decides.
+    """
     restore = group.restore
     if restore is not None and (group.progress.reports_steps or restore.source != Source.NONE):
         return restore.step

@@ -6,9 +6,9 @@ import asyncio
 import contextlib
 
 FREE_S = 0.002  # a decision that takes less CPU time needs no rest
-# Rests after a decision, in times its CPU time.
-BEFORE_CHANGES = 3
-BEFORE_HEARTBEATS = 20
+# The rest after a decision, as a multiple of its CPU time. It depends on what asks for the next.
+REST_FACTOR_FOR_CHANGES = 3
+REST_FACTOR_FOR_HEARTBEATS = 20
 LONGEST_REST_S = 2.0
 
 
@@ -17,24 +17,26 @@ class DecisionPacer:
 
     def __init__(self) -> None:
         self.woken = asyncio.Event()
-        self._routine_at = 0.0  # on the loop's clock
+        self._next_routine_decision_at = 0.0  # on the loop's clock
         self._timer: asyncio.TimerHandle | None = None
 
     def wake(self, urgent: bool = True) -> None:
-        """Ask for a decision."""
+        """Ask for a decision: as soon as possible if ``urgent``, else after the longer rest."""
         if urgent:
             self.woken.set()
         elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_at(self._routine_at, self.woken.set)
+            self._timer = asyncio.get_running_loop().call_at(
+                self._next_routine_decision_at, self.woken.set
+            )
 
     async def next_turn(self, cost_s: float, limit_s: float | None) -> None:
-        """Return when the next decision is due, or after ``limit_s``.
+        """Rest after a decision, then wait until ``wake`` asks for the next one.
 
-        ``cost_s``: the CPU time of the last one.
+        ``cost_s`` is the CPU time of the last decision. ``limit_s`` is the longest wait, or None.
         """
-        rest_s = min(BEFORE_CHANGES * cost_s, LONGEST_REST_S) if cost_s > FREE_S else 0.0
-        routine_rest_s = min(BEFORE_HEARTBEATS * cost_s, LONGEST_REST_S)
-        self._routine_at = asyncio.get_running_loop().time() + routine_rest_s
+        rest_s = min(REST_FACTOR_FOR_CHANGES * cost_s, LONGEST_REST_S) if cost_s > FREE_S else 0.0
+        routine_rest_s = min(REST_FACTOR_FOR_HEARTBEATS * cost_s, LONGEST_REST_S)
+        self._next_routine_decision_at = asyncio.get_running_loop().time() + routine_rest_s
         if rest_s:
             await asyncio.sleep(rest_s)
         remaining_s = None if limit_s is None else max(0.0, limit_s - rest_s)

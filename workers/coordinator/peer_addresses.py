@@ -18,26 +18,27 @@ from workers.replication.round_rules import children_of, parent_of
 def build_launch_orders(
     order: LaunchOrder, spec: GroupSpec, ports: Sequence[PeerAddress]
 ) -> list[LaunchOrder]:
-    """Return an order for each active node.
+    """Return a copy of ``order`` for each active node, with the ports that this node needs.
 
-    ``ports``: theirs. Raises ValueError if one is missing.
+    ``ports`` are those of the active nodes, in their order. Raises ValueError if one is missing.
     """
-    count = len(spec.nodes)
-    if count == 1:
+    node_count = len(spec.nodes)
+    if node_count == 1:
         return [order]
-    if len(ports) != count:
-        raise ValueError(f"only {len(ports)} of {count} agents have reported their port")
-    order = replace(order, holders=tuple(ports) if order.restore.world_size else ())
+    if len(ports) != node_count:
+        raise ValueError(f"only {len(ports)} of {node_count} agents have reported their port")
+    is_resize = bool(order.restore.world_size)  # then every node keeps some of the old state
+    order = replace(order, holders=tuple(ports) if is_resize else ())
     orders = []
     for position, parity_group in enumerate(covered_members(spec, ports)):
         index = spec.active_indexes[position]
-        neighbors = (spec.neighbor(index, 1), spec.neighbor(index, -1))
+        neighbors = (spec.neighbor(index, side=1), spec.neighbor(index, side=-1))
         node_order = replace(
             order,
             neighbors=tuple(ports[spec.positions[neighbor]] for neighbor in neighbors),
             parity_group=parity_group,
             parent=ports[parent_of(position)] if position else None,
-            children=tuple(ports[child] for child in children_of(position, count)),
+            children=tuple(ports[child] for child in children_of(position, node_count)),
         )
         orders.append(node_order)
     return orders

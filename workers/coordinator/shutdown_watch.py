@@ -31,12 +31,15 @@ class ShutdownWatch:
         self._clock = clock
         self._calls = BoundedExecutor(4)
         # Coordinators run on the head node.
-        self._head = ray.get_runtime_context().get_node_id() if ray.is_initialized() else None
+        self._head_node_id = (
+            ray.get_runtime_context().get_node_id() if ray.is_initialized() else None
+        )
 
     async def read(self, group: Group) -> None:
-        if self._head is None:
+        """Update ``found`` from the notices of the head and of the group's nodes."""
+        if self._head_node_id is None:
             return
-        node_ids = {self._head, *(place.node_id for place in group.members)}
+        node_ids = {self._head_node_id, *(place.node_id for place in group.members)}
         try:
             time_left = await self._calls.make(
                 connected_notices().read, node_ids, limit_s=TIMEOUT_S
@@ -47,12 +50,12 @@ class ShutdownWatch:
         now = self._clock.now()
         shutdowns = {}
         for node_id, left_s in time_left.items():
-            new = NodeShutdown(now, now + left_s, node_id == self._head)
-            shutdowns[node_id] = self.found.get(node_id, new)
+            new = NodeShutdown(now, deadline=now + left_s, is_head=node_id == self._head_node_id)
+            shutdowns[node_id] = self.found.get(node_id, new)  # a known one keeps its times
         self.found = shutdowns
 
     async def confirm_end(self, group: Group, report: GroupReport) -> bool:
-        """Let the nodes go, and return whether that worked.
+        """Tell the nodes that shut down that the group has ended. Returns whether that worked.
 
         The report goes to storage first, because the head may stop too.
         """
@@ -60,11 +63,10 @@ class ShutdownWatch:
             await self._calls.make(_store_report, group, report, limit_s=WRITE_S)
         except Exception as error:  # the next attempt finds the checkpoint anyway
             _log.warning("the last report could not be written to storage: %r", error)
-        is_saved = (
-            group.result.outcome is not Outcome.LOST
-            and group.result.unsaved is None
-            and (group.may_hold_state or group.spec.inherits is None)
-        )
+        has_ended_well = group.result.outcome is not Outcome.LOST and group.result.unsaved is None
+        # A group can save the snapshots of a lost attempt only after it has launched from them.
+        may_leave_inherited_state = group.spec.inherits is not None and not group.may_hold_state
+        is_saved = has_ended_well and not may_leave_inherited_state
         try:
             await self._calls.make(
                 connected_notices().confirm_end, group.spec.key, is_saved, limit_s=TIMEOUT_S

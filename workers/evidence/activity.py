@@ -14,6 +14,7 @@ import os
 import platform
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from workers.contract.agent_messages import KernelWait
 
@@ -27,68 +28,86 @@ POLLS_PER_S = 150
 # for.
 MACHINE_KB_PER_S = 1024
 
-# What each system call waits for: (numbers on x86_64, numbers on aarch64).
-_CALLS = {
-    # flock, fcntl, open, openat, openat2, close, stat, fstat, lstat, newfstatat, statx, statfs,
-    # access, faccessat, getdents, getdents64 fsync, fdatasync, sync, syncfs, msync, ftruncate,
-    # fallocate, rename, renameat2, unlink, unlinkat, mkdir, mkdirat
-    KernelWait.FILE: (
-        (
-            73,
-            72,
-            2,
-            257,
-            437,
-            3,
-            4,
-            5,
-            6,
-            262,
-            332,
-            137,
-            21,
-            269,
-            78,
-            217,
-            74,
-            75,
-            162,
-            306,
-            26,
-            77,
-            285,
-            82,
-            316,
-            87,
-            263,
-            83,
-            258,
-        ),
-        (32, 25, 56, 437, 57, 80, 79, 291, 43, 48, 61, 82, 83, 81, 267, 227, 46, 47, 276, 35, 34),
-    ),
-    KernelWait.SIGNAL: ((34, 130), (133,)),  # pause, rt_sigsuspend
-    KernelWait.PROCESS: ((61, 247), (260, 95)),  # wait4, waitid
+_IS_ARM = platform.machine() == "aarch64"
+# The numbers of system calls, as (on x86_64, on aarch64). None: that architecture lacks the call.
+_CallNumbers = dict[str, tuple[int, int | None]]
+_FILE_CALLS: _CallNumbers = {
+    "flock": (73, 32),
+    "fcntl": (72, 25),
+    "open": (2, None),
+    "openat": (257, 56),
+    "openat2": (437, 437),
+    "close": (3, 57),
+    "stat": (4, None),
+    "fstat": (5, 80),
+    "lstat": (6, None),
+    "newfstatat": (262, 79),
+    "statx": (332, 291),
+    "statfs": (137, 43),
+    "access": (21, None),
+    "faccessat": (269, 48),
+    "getdents": (78, None),
+    "getdents64": (217, 61),
+    "fsync": (74, 82),
+    "fdatasync": (75, 83),
+    "sync": (162, 81),
+    "syncfs": (306, 267),
+    "msync": (26, 227),
+    "ftruncate": (77, 46),
+    "fallocate": (285, 47),
+    "rename": (82, None),
+    "renameat2": (316, 276),
+    "unlink": (87, None),
+    "unlinkat": (263, 35),
+    "mkdir": (83, None),
+    "mkdirat": (258, 34),
 }
-_ARM = platform.machine() == "aarch64"
-_KINDS = {number: kind for kind, numbers in _CALLS.items() for number in numbers[_ARM]}
-# read, write, pread64, pwrite64, readv, writev, preadv, pwritev: what they wait for depends on the
-# file
-_TRANSFERS = ((0, 1, 17, 18, 19, 20, 295, 296), (63, 64, 67, 68, 65, 66, 69, 70))[_ARM]
+_SIGNAL_CALLS: _CallNumbers = {"pause": (34, None), "rt_sigsuspend": (130, 133)}
+_PROCESS_CALLS: _CallNumbers = {"wait4": (61, 260), "waitid": (247, 95)}
+# What these wait for depends on the file.
+_TRANSFER_CALLS: _CallNumbers = {
+    "read": (0, 63),
+    "write": (1, 64),
+    "pread64": (17, 67),
+    "pwrite64": (18, 68),
+    "readv": (19, 65),
+    "writev": (20, 66),
+    "preadv": (295, 69),
+    "pwritev": (296, 70),
+}
+
+
+def _select_numbers(calls: _CallNumbers) -> list[int]:
+    """Return the numbers that these system calls have on this machine."""
+    numbers = (on_arm if _IS_ARM else on_x86 for on_x86, on_arm in calls.values())
+    return [number for number in numbers if number is not None]
+
+
+_WAIT_BY_CALL = {
+    **dict.fromkeys(_select_numbers(_FILE_CALLS), KernelWait.FILE),
+    **dict.fromkeys(_select_numbers(_SIGNAL_CALLS), KernelWait.SIGNAL),
+    **dict.fromkeys(_select_numbers(_PROCESS_CALLS), KernelWait.PROCESS),
+}
+_TRANSFERS = _select_numbers(_TRANSFER_CALLS)
+_FUTEX = 98 if _IS_ARM else 202
+_PPOLL = 73 if _IS_ARM else 271
 FUTEX_PRIVATE = 128  # FUTEX_PRIVATE_FLAG of futex(2): the lock is not shared with other processes
-_FUTEX = (202, 98)[_ARM]
-_PPOLL = (271, 73)[_ARM]
+
+
+class ThreadTimes(NamedTuple):
+    """The scheduler's counters of a thread, from its ``schedstat``."""
+
+    running_ns: int
+    queued_ns: int  # waiting for a processor
+    times_scheduled: int
 
 
 @dataclass(frozen=True)
 class ProcessCounters:
-    """Counters of one process.
-
-    ``threads``: thread id -> (nanoseconds running, nanoseconds queued for a processor, times
-    scheduled).
-    """
+    """One reading of the counters of a process. ``threads`` is by thread id."""
 
     at: float  # monotonic seconds
-    threads: dict[int, tuple[int, int, int]]
+    threads: dict[int, ThreadTimes]
     io_bytes: int  # read and written
     machine_traffic_kb: int  # disk and network traffic of the whole machine
 
@@ -97,13 +116,14 @@ def read_counters(pid: int, at: float) -> ProcessCounters | None:
     """Return the counters of a process; None if it is gone or they cannot be read."""
     try:
         threads = {
-            int(tid): _thread_times(pid, int(tid)) for tid in os.listdir(f"/proc/{pid}/task")
+            int(tid): _read_thread_times(pid, int(tid)) for tid in os.listdir(f"/proc/{pid}/task")
         }
         with open(f"/proc/{pid}/io") as file:
+            # Sum all lines but those that count system calls and canceled writes.
             io_bytes = sum(
                 int(line.split()[1]) for line in file if not line.startswith(("sysc", "cancelled"))
             )
-        return ProcessCounters(at, threads, io_bytes, _machine_traffic_kb())
+        return ProcessCounters(at, threads, io_bytes, _read_machine_traffic_kb())
     except (OSError, ValueError):
         return None
 
@@ -118,24 +138,28 @@ def was_busy(
     if before is None or after is None:
         return None
     seconds = after.at - before.at
-    polls = POLLS_PER_S * seconds
-    used = sum(
-        _cpu_demand(before.threads.get(tid, (0, 0, 0)), now, 0 if tid == pid else polls)
-        for tid, now in after.threads.items()
-    )
-    return used > BUSY_SHARE * 1e9 * seconds or after.io_bytes - before.io_bytes > BUSY_BYTES
+    demand_ns = 0
+    for tid, times in after.threads.items():
+        times_before = before.threads.get(tid, ThreadTimes(0, 0, 0))
+        # Background threads may poll while they are idle. The main thread gets no such allowance.
+        idle_polls = 0 if tid == pid else POLLS_PER_S * seconds
+        demand_ns += _measure_cpu_demand_ns(times_before, times, idle_polls)
+    has_computed = demand_ns > BUSY_SHARE * 1e9 * seconds
+    has_moved_data = after.io_bytes - before.io_bytes > BUSY_BYTES
+    return has_computed or has_moved_data
 
 
-def _cpu_demand(before: tuple[int, int, int], now: tuple[int, int, int], polls: float) -> int:
-    """Return the nanoseconds that a thread ran or would have run.
+def _measure_cpu_demand_ns(before: ThreadTimes, after: ThreadTimes, idle_polls: float) -> int:
+    """Return the nanoseconds that a thread ran or would have run between two readings.
 
-    Time in the queue counts only for a thread with real work. Up to ``polls`` brief runs count as
-    nothing. Their cost adds up on a slow machine, or with many threads, but they are not work.
+    Time in the queue counts only for a thread with real work. Up to ``idle_polls`` brief runs count
+    as nothing. Their cost adds up on a slow machine, or with many threads, but they are not work.
     """
-    on, queued, times = (b - a for a, b in zip(before, now, strict=True))
-    if on > SLICE_NS * times:
-        return on + queued
-    return on if times > polls else 0
+    running_ns, queued_ns, runs = (new - old for old, new in zip(before, after, strict=True))
+    has_real_work = running_ns > SLICE_NS * runs
+    if has_real_work:
+        return running_ns + queued_ns
+    return running_ns if runs > idle_polls else 0
 
 
 def classify_wait(
@@ -149,21 +173,21 @@ def classify_wait(
         return KernelWait.UNKNOWN
     if before.threads[tid] != after.threads.get(tid):
         return KernelWait.SOMETHING
-    kind = _kernel_wait(pid, tid)
-    return (
-        KernelWait.SOMETHING
-        if kind is KernelWait.FILE and machine_was_busy(before, after)
-        else kind
-    )
+    kind = _read_kernel_wait(pid, tid)
+    if kind is KernelWait.FILE and machine_was_busy(before, after):
+        return KernelWait.SOMETHING  # the traffic may be that file's
+    return kind
 
 
 def machine_was_busy(before: ProcessCounters | None, after: ProcessCounters | None) -> bool:
-    """Return whether disks or network may have moved data between two readings."""
-    return not (
-        before and after
-    ) or after.machine_traffic_kb - before.machine_traffic_kb > MACHINE_KB_PER_S * (
-        after.at - before.at
-    )
+    """Return whether disks or network may have moved data between two readings.
+
+    If a reading is missing, they may have.
+    """
+    if before is None or after is None:
+        return True
+    traffic_kb = after.machine_traffic_kb - before.machine_traffic_kb
+    return traffic_kb > MACHINE_KB_PER_S * (after.at - before.at)
 
 
 def waits_for_work(pid: int, tid: int) -> bool:
@@ -171,86 +195,93 @@ def waits_for_work(pid: int, tid: int) -> bool:
 
     One that sleeps, does I/O or waits with a time limit, as timers do, does not.
     """
-    return _kernel_wait(pid, tid) is KernelWait.LOCK
+    return _read_kernel_wait(pid, tid) is KernelWait.LOCK
 
 
 def waits_for_process(tid: int) -> bool:
-    """Return whether the thread waits for another process, such as a command that it has
-    started.
-    """
-    return _kernel_wait(tid, tid) is KernelWait.PROCESS
+    """Return whether the thread waits for another process, such as a command it has started."""
+    return _read_kernel_wait(tid, tid) is KernelWait.PROCESS
 
 
 def waits_for_native_thread(pid: int, libraries: Sequence[str]) -> bool:
-    """Return whether the main thread waits for another thread, even with a time limit, and one of
-    ``libraries`` is loaded.
+    """Return whether the main thread may be waiting for a thread of one of ``libraries``.
+
+    That takes a futex wait, with or without a time limit, while such a library is loaded.
     """
     try:
         with (
             open(f"/proc/{pid}/syscall") as call,
             open(f"/proc/{pid}/maps", errors="replace") as maps,
         ):
-            return call.read().startswith(f"{_FUTEX} ") and any(
-                library in line for line in maps for library in libraries
-            )
+            if not call.read().startswith(f"{_FUTEX} "):
+                return False
+            return any(library in line for line in maps for library in libraries)
     except OSError:
         return False
 
 
-def _kernel_wait(pid: int, tid: int) -> KernelWait:
+def _read_kernel_wait(pid: int, tid: int) -> KernelWait:
+    """Return what a thread waits for right now, judged by its system call and the arguments."""
     try:
         with open(f"/proc/{pid}/task/{tid}/syscall") as file:
-            number, *arguments = file.read().split()
-        if not number.isdigit():  # "running", or -1 outside of system calls
+            first_word, *arguments = file.read().split()  # the arguments are hexadecimal
+        if not first_word.isdigit():  # "running", or -1 outside of system calls
             return KernelWait.SOMETHING
-        if int(number) == _FUTEX:
-            return _futex(int(arguments[1], 16), has_limit=int(arguments[3], 16) != 0)
-        # Libc's pause() on machines without that system call.
-        if int(number) == _PPOLL and not any(int(a, 16) for a in arguments[1:3]):
+        call = int(first_word)
+        if call == _FUTEX:  # futex(address, operation, value, timeout, ...)
+            operation = int(arguments[1], 16)
+            timeout_address = int(arguments[3], 16)
+            return _classify_futex_wait(operation, has_limit=timeout_address != 0)
+        # ppoll(fds, count, timeout, ...) without files and timeout is libc's pause() on machines
+        # that lack that system call.
+        if call == _PPOLL and not any(int(argument, 16) for argument in arguments[1:3]):
             return KernelWait.SIGNAL
-        if int(number) in _TRANSFERS:
-            return _descriptor(pid, int(arguments[0], 16))
-        return _KINDS.get(int(number), KernelWait.SOMETHING)
+        if call in _TRANSFERS:
+            return _classify_transfer_wait(pid, fd=int(arguments[0], 16))
+        return _WAIT_BY_CALL.get(call, KernelWait.SOMETHING)
     except (OSError, ValueError, IndexError):
         return KernelWait.UNKNOWN
 
 
-def _futex(operation: int, has_limit: bool) -> KernelWait:
-    if has_limit:
+def _classify_futex_wait(operation: int, has_limit: bool) -> KernelWait:
+    if has_limit:  # the wait ends by itself
         return KernelWait.SOMETHING
-    # Shared between processes, like multiprocessing.Lock.
+    # A futex that is not private is shared between processes, like multiprocessing.Lock.
     return KernelWait.LOCK if operation & FUTEX_PRIVATE else KernelWait.PROCESS
 
 
-def _descriptor(pid: int, number: int) -> KernelWait:
-    """Judge by the name of the open file only, because its file system may be the one
-    that hangs.
+def _classify_transfer_wait(pid: int, fd: int) -> KernelWait:
+    """Return what a blocked read or write on the descriptor ``fd`` waits for.
+
+    It looks only at the name of the open file, because its file system may be the one that hangs.
     """
-    target = os.readlink(f"/proc/{pid}/fd/{number}")
+    target = os.readlink(f"/proc/{pid}/fd/{fd}")
     if target.startswith("pipe:"):
         return KernelWait.PROCESS
-    return (
-        KernelWait.SOMETHING
-        if target.startswith(("socket:", "anon_inode:", "/dev/"))
-        else KernelWait.FILE
-    )
+    if target.startswith(("socket:", "anon_inode:", "/dev/")):
+        return KernelWait.SOMETHING
+    return KernelWait.FILE
 
 
-def _machine_traffic_kb() -> int:
+def _read_machine_traffic_kb() -> int:
+    """Return the KiB that this machine's disks and network cards have moved since its boot."""
     with open("/proc/vmstat") as file:
-        disks = sum(
+        disk_kb = sum(
             int(line.split()[1]) for line in file if line.startswith(("pgpgin ", "pgpgout "))
         )
+    network_bytes = 0
     with open("/proc/net/dev") as file:
-        cards = [
-            line.partition(":")[2].split()
-            for line in file
-            if ":" in line and not line.lstrip().startswith("lo:")
-        ]
-    return disks + sum(int(card[0]) + int(card[8]) for card in cards) // 1024
+        for line in file:
+            if ":" not in line or line.lstrip().startswith("lo:"):
+                continue  # a heading, or the loopback device
+            counters = line.partition(":")[2].split()
+            received_bytes = int(counters[0])
+            sent_bytes = int(counters[8])
+            network_bytes += received_bytes + sent_bytes
+    return disk_kb + network_bytes // 1024
 
 
-def _thread_times(pid: int, tid: int) -> tuple[int, int, int]:
+def _read_thread_times(pid: int, tid: int) -> ThreadTimes:
     with open(f"/proc/{pid}/task/{tid}/schedstat") as file:
-        on, queued, times = file.read().split()
-    return int(on), int(queued), int(times)
+        running_ns, queued_ns, times_scheduled = file.read().split()
+    return ThreadTimes(int(running_ns), int(queued_ns), int(times_scheduled))

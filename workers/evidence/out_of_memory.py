@@ -36,23 +36,26 @@ class MemoryWatch:
 
 
 def watch_memory(pid: int, earlier: MemoryWatch | None) -> MemoryWatch | None:
-    """Return the counters of a running process.
+    """Return the baseline of the kill counters for a running process.
 
-    Keeps ``earlier`` while the process stays in its cgroup, and once it ends.
+    The baseline stays ``earlier`` while the process is in the same memory cgroup, and once it
+    exits.
     """
     membership = _read_membership(pid)
     if earlier is not None and earlier.membership == membership:
         return earlier
     folder = memory_folder(pid)
+    # An exiting process shows up in the root cgroup, so ``folder`` may be wrong.
     if is_exiting(pid):
         return earlier
     if earlier is not None and earlier.folder == folder:
         return replace(earlier, membership=membership)
-    machine = earlier.machine_kills if earlier is not None else _machine_kills()
-    return MemoryWatch(folder, _kills(folder), machine, membership)
+    machine_kills = earlier.machine_kills if earlier is not None else _read_machine_kills()
+    return MemoryWatch(folder, _read_cgroup_kills(folder), machine_kills, membership)
 
 
 def _read_membership(pid: int) -> bytes:
+    """Return the list of the cgroups of a process, or no bytes if it is gone."""
     with contextlib.suppress(OSError), open(f"/proc/{pid}/cgroup", "rb", buffering=0) as file:
         return file.read()
     return b""
@@ -71,12 +74,13 @@ def is_exiting(pid: int) -> bool:
 
 
 def find_oom_evidence(before: MemoryWatch | None) -> str | None:
-    """Return the evidence for an out-of-memory kill since ``before``, as part of a sentence; None
-    if there was none.
+    """Return the evidence for an out-of-memory kill since ``before``, or None if there was none.
+
+    The evidence is part of a sentence for the user.
     """
     if before is None:
         return None
-    if before.folder is not None and _kills(before.folder) > before.kills:
+    if before.folder is not None and _read_cgroup_kills(before.folder) > before.kills:
         limit = memory_limit(before.folder)
         limit_text = (
             f"its memory limit is {limit / 2**20:.0f} MiB"
@@ -87,7 +91,7 @@ def find_oom_evidence(before: MemoryWatch | None) -> str | None:
             f"the kernel killed a process in its cgroup {before.folder} for lack of memory; "
             f"{limit_text}"
         )
-    if _machine_kills() > before.machine_kills:
+    if _read_machine_kills() > before.machine_kills:
         return "the kernel killed a process on this machine for lack of memory at that time"
     return None
 
@@ -103,16 +107,13 @@ def memory_limit(folder: Path) -> int | None:
     return min((limit for limit in limits if limit < _NO_LIMIT), default=None)
 
 
-def _kills(folder: Path | None) -> int:
-    return (
-        0
-        if folder is None
-        else max(
-            read_counter(folder / name, "oom_kill")
-            for name in ("memory.events", "memory.oom_control")
-        )
-    )
+def _read_cgroup_kills(folder: Path | None) -> int:
+    """Return how many processes the kernel has killed in a memory cgroup; 0 without a cgroup."""
+    if folder is None:
+        return 0
+    counter_files = ("memory.events", "memory.oom_control")  # of cgroup v2 and v1
+    return max(read_counter(folder / name, "oom_kill") for name in counter_files)
 
 
-def _machine_kills() -> int:
+def _read_machine_kills() -> int:
     return read_counter(VMSTAT, "oom_kill")

@@ -56,10 +56,8 @@ _OUTER_FRAMES = (
     "keepstep/command/program.py",
     "<frozen runpy>",
 )
-_TIMERS = (
-    "keepstep/common/stopwatch.py",
-    "keepstep/frameworks/pytorch/monitoring/timing.py",
-)  # they wrap calls of the script, in any of its threads
+# These wrap calls of the script, in any of its threads.
+_TIMERS = ("keepstep/common/stopwatch.py", "keepstep/frameworks/pytorch/monitoring/timing.py")
 ThreadDumps = list[dict[str, Any]]
 NOT_TAKEN: tuple[ThreadDumps, str] = (
     [],
@@ -69,7 +67,7 @@ NOT_TAKEN: tuple[ThreadDumps, str] = (
 TAKES_LOCK = re.compile(r"\.acquire\(|^\s*(async )?with [\w.\[\]'\"]+( as \w+)?:")
 _RUNTIMES = [row.runtime for row in FRAMEWORKS.values() if row.runtime]
 _ROOT = Path(__file__).parents[2]
-_OURS = tuple(f"{_ROOT / package}{os.sep}" for package in ("keepstep", "workers"))
+_KEEPSTEP_FOLDERS = tuple(f"{_ROOT / package}{os.sep}" for package in ("keepstep", "workers"))
 _LIBRARIES = ("site-packages", "dist-packages", f"{os.sep}lib{os.sep}python", "<frozen")
 
 
@@ -79,13 +77,16 @@ class StackCollector:
 
     asked_at: float | None = None
     stacks: tuple[RankStacks, ...] = ()
-    _in_progress: float | None = None
+    _newest_request_at: float | None = None
 
     async def gather(self, asked_at: float, pids: dict[int, int], shm: Path) -> None:
-        """Take stacks, once per request."""
-        if self._in_progress == asked_at:
+        """Take the stacks of the ranks in ``pids``, once for each request ``asked_at``.
+
+        If that fails or takes too long, the request is answered with no stacks.
+        """
+        if self._newest_request_at == asked_at:
             return
-        self._in_progress = asked_at
+        self._newest_request_at = asked_at
         taken: tuple[RankStacks, ...] = ()
         with contextlib.suppress(Exception):
             taken = await asyncio.wait_for(
@@ -96,27 +97,28 @@ class StackCollector:
 
 
 def take_stacks(pids: dict[int, int], shm: Path | None = None) -> tuple[RankStacks, ...]:
-    """Return the stacks of all ranks.
+    """Return the stacks of all ranks and their descendants, and what these do during WATCH_S.
 
     ``pids``: rank -> process. ``shm``: where ranks answer which collective they wait in.
     """
-    if shm is not None:
+    if shm is not None:  # ask before and after, to see whether a collective moves
         ask_ranks(shm, pids)
-    begun = time.monotonic()
+    started_at = time.monotonic()
     trees = {rank: [pid, *list_descendants(pid)] for rank, pid in pids.items()}
     all_pids = [pid for tree in trees.values() for pid in tree]
-    before = {pid: read_counters(pid, begun) for pid in all_pids}
-    dumped = [pid for tree in trees.values() for pid in tree[: 1 + MAX_CHILDREN]]
-    with ThreadPoolExecutor(max(1, min(PARALLEL_DUMPS, len(dumped)))) as pool:
-        dumps = dict(
-            zip(dumped, pool.map(lambda pid: _dump(pid, begun + STACKS_S), dumped), strict=True)
+    counters_before = {pid: read_counters(pid, started_at) for pid in all_pids}
+    pids_to_dump = [pid for tree in trees.values() for pid in tree[: 1 + MAX_CHILDREN]]
+    with ThreadPoolExecutor(max(1, min(PARALLEL_DUMPS, len(pids_to_dump)))) as pool:
+        results = pool.map(lambda pid: _dump_threads(pid, started_at + STACKS_S), pids_to_dump)
+        dumps = dict(zip(pids_to_dump, results, strict=True))
+    time.sleep(max(0.0, started_at + WATCH_S - time.monotonic()))
+    counters_after = {pid: read_counters(pid, time.monotonic()) for pid in all_pids}
+    observed = {}
+    for pid in all_pids:
+        threads, problem = dumps.get(pid, NOT_TAKEN)
+        observed[pid] = _ProcessObservation(
+            threads, problem, counters_before[pid], counters_after[pid]
         )
-    time.sleep(max(0.0, begun + WATCH_S - time.monotonic()))
-    after = {pid: read_counters(pid, time.monotonic()) for pid in all_pids}
-    observed = {
-        pid: _ProcessObservation(*dumps.get(pid, NOT_TAKEN), before[pid], after[pid])
-        for pid in all_pids
-    }
     answers = ask_ranks(shm, pids) if shm is not None else {}
     return tuple(
         _build_rank_stacks(rank, {pid: observed[pid] for pid in tree}, answers.get(rank, {}))
@@ -125,48 +127,53 @@ def take_stacks(pids: dict[int, int], shm: Path | None = None) -> tuple[RankStac
 
 
 def describe_ranks(pids: dict[int, int]) -> dict[int, str]:
-    """Return the stacks of each rank for a person.
+    """Return the stacks of each rank as text for a person. ``pids``: rank -> process.
 
     They have no process ids, so that ranks at the same place get the same text. Unlike
     ``take_stacks``, this asks the ranks nothing, so it adds no activity and takes no answer from a
     check for hangs.
     """
-    trees = {rank: [pid, *list_descendants(pid)[:MAX_CHILDREN]] for rank, pid in pids.items()}
-    own_first = [*pids.values(), *(pid for tree in trees.values() for pid in tree[1:])]
-    until = time.monotonic() + DESCRIBE_S
+    children = {rank: list_descendants(pid)[:MAX_CHILDREN] for rank, pid in pids.items()}
+    # The ranks come first, in case the time runs out.
+    all_pids = [*pids.values(), *(pid for child_pids in children.values() for pid in child_pids)]
+    deadline = time.monotonic() + DESCRIBE_S
     with ThreadPoolExecutor(DESCRIBE_DUMPS) as pool:
-        texts = dict(
-            zip(own_first, pool.map(lambda pid: _describe(pid, until), own_first), strict=True)
-        )
-    described = {}
-    for rank, (own, *children) in trees.items():
-        kinds = sorted(Counter(texts[child] for child in children).items())
-        parts = [
-            f"  {count} child process{'es' * (count > 1)}\n{indent(text, '  ')}"
-            for text, count in kinds
-        ]
-        described[rank] = "\n".join([texts[own], *parts])
-    return described
+        results = pool.map(lambda pid: _describe_process(pid, deadline), all_pids)
+        text_by_pid = dict(zip(all_pids, results, strict=True))
+    text_by_rank = {}
+    for rank, pid in pids.items():
+        parts = [text_by_pid[pid]]
+        # Children with the same stacks appear only once.
+        child_counts = Counter(text_by_pid[child] for child in children[rank])
+        for text, count in sorted(child_counts.items()):
+            noun = "child processes" if count > 1 else "child process"
+            parts.append(f"  {count} {noun}\n{indent(text, '  ')}")
+        text_by_rank[rank] = "\n".join(parts)
+    return text_by_rank
 
 
-def _describe(pid: int, until: float) -> str:
+def _describe_process(pid: int, deadline: float) -> str:
+    """Return the stacks of a process without KeepStep's own threads, or why there are none.
+
+    ``deadline`` is a monotonic time.
+    """
     for _ in range(DESCRIBE_TRIES):  # reading a stack fails if it changes meanwhile
-        threads, problem = _dump(pid, until)
+        threads, problem = _dump_threads(pid, deadline)
         if threads:
             break
     else:
         with contextlib.suppress(OSError):
-            problem = f"{Path(f'/proc/{pid}/comm').read_text(errors='replace').strip()}: {problem}"
+            program = Path(f"/proc/{pid}/comm").read_text(errors="replace").strip()
+            problem = f"{program}: {problem}"
     lines = ["  stopped by a signal"] if read_process_state(pid) == "T" else []
-    for thread in sorted(threads, key=lambda t: (t["os_thread_id"] != pid, t["thread_name"] or "")):
+    main_first = sorted(threads, key=lambda t: (t["os_thread_id"] != pid, t["thread_name"] or ""))
+    for thread in main_first:
         if not (thread["thread_name"] or "").startswith("keepstep"):
-            lines += [
-                f"  {_name(pid, thread)}",
-                *(f"    {_format_frame(f)}" for f in _frames(thread)),
-            ]
-    return "\n".join(
-        lines if threads else [*lines, f"  no Python stack: {problem.splitlines()[0]}"]
-    )
+            lines.append(f"  {_name_thread(pid, thread)}")
+            lines += [f"    {_format_frame(frame)}" for frame in _list_frames(thread)]
+    if not threads:
+        lines.append(f"  no Python stack: {problem.splitlines()[0]}")
+    return "\n".join(lines)
 
 
 @dataclass(frozen=True)
@@ -179,24 +186,36 @@ class _ProcessObservation:
     after: ProcessCounters | None
 
 
-def _dump(pid: int, until: float) -> tuple[ThreadDumps, str]:
-    """Return the Python threads of a process, or why there are none. py-spy's JSON covers one
-    process only, so each gets its own call.
+def _dump_threads(pid: int, deadline: float) -> tuple[ThreadDumps, str]:
+    """Run py-spy on a process, and return (its Python threads, "") or ([], why there are none).
+
+    ``deadline`` is a monotonic time. py-spy's JSON covers only one process, so each gets its own
+    call.
     """
-    spy = Path(sys.executable).with_name("py-spy")
-    command = [str(spy), "dump", "--nonblocking", "--json", "--full-filenames", "--pid", str(pid)]
+    py_spy = Path(sys.executable).with_name("py-spy")
+    command = [
+        str(py_spy),
+        "dump",
+        "--nonblocking",
+        "--json",
+        "--full-filenames",
+        "--pid",
+        str(pid),
+    ]
     try:
-        left = max(0.0, until - time.monotonic())
-        done = subprocess.run(
+        timeout_s = max(0.0, deadline - time.monotonic())
+        result = subprocess.run(
             command,
             capture_output=True,
             text=True,
-            timeout=left,
+            timeout=timeout_s,
             check=False,
             stdin=subprocess.DEVNULL,
         )
-        threads: ThreadDumps = json.loads(done.stdout) if done.stdout.strip() else []
-        return threads, "" if threads else done.stderr.strip()[:300] or "not a Python process"
+        threads: ThreadDumps = json.loads(result.stdout) if result.stdout.strip() else []
+        if threads:
+            return threads, ""
+        return threads, result.stderr.strip()[:300] or "not a Python process"
     except (OSError, subprocess.TimeoutExpired, ValueError) as error:
         return [], f"{type(error).__name__}: {error}"
 
@@ -204,6 +223,10 @@ def _dump(pid: int, until: float) -> tuple[ThreadDumps, str]:
 def _build_rank_stacks(
     rank: int, observed: dict[int, _ProcessObservation], answer: dict[str, Any]
 ) -> RankStacks:
+    """Combine the observations of a rank's processes with the answer of its flight recorder.
+
+    ``observed`` is by process id, and begins with the rank's own process.
+    """
     own, *children = (_build_process_stack(pid, process) for pid, process in observed.items())
     text = "\n".join(
         _format_stacks(pid, process.threads, process.problem) for pid, process in observed.items()
@@ -219,91 +242,114 @@ def _build_rank_stacks(
 
 
 def _find_pending_collective(
-    answer: dict[str, Any], own: _ProcessObservation
+    answer: dict[str, Any], process: _ProcessObservation
 ) -> CollectiveWait | None:
-    found = answer.get("pending")
-    if not found:
+    """Return the collective that a rank waits in, from its flight recorder's ``answer``."""
+    pending = answer.get("pending")
+    if not pending:
         return None
-    overdue = found["started"] and is_overdue(
-        answer["still_s"], found["elements"], machine_was_busy(own.before, own.after)
+    overdue = pending["started"] and is_overdue(
+        running_s=answer["still_s"],
+        elements=pending["elements"],
+        traffic=machine_was_busy(process.before, process.after),
     )
-    return CollectiveWait(found["name"], found["group"], found["number"], found["started"], overdue)
+    return CollectiveWait(
+        pending["name"], pending["group"], pending["number"], pending["started"], overdue
+    )
 
 
 def _build_process_stack(pid: int, observed: _ProcessObservation) -> ProcessStack:
-    main = next(
-        (t for t in observed.threads if t["os_thread_id"] == pid),
-        observed.threads[0] if observed.threads else None,
-    )
+    """Summarize where a process is, whether it works, and what its main thread waits for."""
+    main = _find_main_thread(pid, observed.threads)
     return ProcessStack(
         pid,
-        read_process_state(pid),
-        tuple(map(_format_frame, _frames(main))) if main is not None else (),
-        _find_user_frame(main) if main is not None else None,
-        was_busy(pid, observed.before, observed.after),
-        _own_lock(pid, main, classify_wait(pid, pid, observed.before, observed.after)),
-        next(
-            (
-                helper
-                for t in observed.threads
-                if t is not main and (helper := _busy_place(pid, t)) is not None
-            ),
-            None,
+        os_state=read_process_state(pid),
+        frames=tuple(map(_format_frame, _list_frames(main))) if main is not None else (),
+        place=_find_user_frame(main) if main is not None else None,
+        works=was_busy(pid, observed.before, observed.after),
+        waits_for=_discount_native_lock(
+            pid, main, classify_wait(pid, pid, observed.before, observed.after)
         ),
-        waits_for_native_thread(pid, _RUNTIMES) and _may_be_in_extension(pid, main),
+        helper=_find_busy_helper(pid, observed.threads, main),
+        in_compiled_call=waits_for_native_thread(pid, _RUNTIMES)
+        and _may_be_in_extension(pid, main),
     )
 
 
-def _own_lock(pid: int, main: dict[str, Any] | None, waits: KernelWait) -> KernelWait:
-    """Check the source before we report that a user's line waits for a lock: it may have called a C
-    extension, whose threads can release it.
+def _find_main_thread(pid: int, threads: ThreadDumps) -> dict[str, Any] | None:
+    """Return the thread with the id of its process, or else the first. None if there is none."""
+    for thread in threads:
+        if thread["os_thread_id"] == pid:
+            return thread
+    return threads[0] if threads else None
+
+
+def _find_busy_helper(pid: int, threads: ThreadDumps, main: dict[str, Any] | None) -> str | None:
+    """Return where the first busy thread other than ``main`` is, or None if all are idle."""
+    for thread in threads:
+        place = None if thread is main else _find_busy_place(pid, thread)
+        if place is not None:
+            return place
+    return None
+
+
+def _discount_native_lock(pid: int, main: dict[str, Any] | None, wait: KernelWait) -> KernelWait:
+    """Return the main thread's ``wait``, but not as LOCK if the lock may be in a C extension.
+
+    The threads of an extension can release such a lock, so it proves no hang.
     """
-    return (
-        KernelWait.SOMETHING
-        if waits is KernelWait.LOCK and _may_be_in_extension(pid, main)
-        else waits
-    )
+    if wait is KernelWait.LOCK and _may_be_in_extension(pid, main):
+        return KernelWait.SOMETHING
+    return wait
 
 
 def _may_be_in_extension(pid: int, main: dict[str, Any] | None) -> bool:
-    """Whether the innermost frame is a line of the user that takes no lock."""
-    if main is None or not (frames := _frames(main)) or _is_library(frames[0]["filename"]):
+    """Return whether the main thread may be inside a C extension that the user's code has called.
+
+    Then its innermost Python frame is a line of the user that does not take a lock itself.
+    """
+    frames = _list_frames(main) if main is not None else []
+    if not frames:
         return False
-    source = os.path.join(f"/proc/{pid}/cwd", frames[0]["filename"])
-    return not TAKES_LOCK.search(linecache.getline(source, frames[0]["line"]))
+    innermost = frames[0]
+    if _is_library(innermost["filename"]):
+        return False
+    source_path = os.path.join(f"/proc/{pid}/cwd", innermost["filename"])
+    return not TAKES_LOCK.search(linecache.getline(source_path, innermost["line"]))
 
 
-def _busy_place(pid: int, thread: dict[str, Any]) -> str | None:
-    """Return where a thread other than the main one is busy: in the user's code, or in a library
-    unless it waits for work.
+def _find_busy_place(pid: int, thread: dict[str, Any]) -> str | None:
+    """Return where a background thread is busy, or None if it is idle or belongs to KeepStep.
+
+    In the user's code, it always counts as busy. In a library, it does unless it waits for work.
     """
     place = _find_user_frame(thread)
     if place is not None:
         return place
-    frames = _frames(thread)
+    frames = _list_frames(thread)
     if any(_is_keepstep(f["filename"]) for f in frames):
         return None
-    return (
-        _format_frame(frames[0])
-        if frames and not waits_for_work(pid, thread["os_thread_id"])
-        else None
-    )
+    if not frames or waits_for_work(pid, thread["os_thread_id"]):
+        return None
+    return _format_frame(frames[0])
 
 
 def _find_user_frame(thread: dict[str, Any]) -> str | None:
     """Return the innermost frame of the user's own code."""
-    return next((_format_frame(f) for f in _frames(thread) if not _is_library(f["filename"])), None)
+    return next(
+        (_format_frame(f) for f in _list_frames(thread) if not _is_library(f["filename"])), None
+    )
 
 
 def _is_keepstep(filename: str) -> bool:
-    return filename.startswith(_OURS)
+    return filename.startswith(_KEEPSTEP_FOLDERS)
 
 
 def _is_library(filename: str) -> bool:
     return _is_keepstep(filename) or any(part in filename for part in _LIBRARIES)
 
 
-def _frames(thread: dict[str, Any]) -> list[dict[str, Any]]:
+def _list_frames(thread: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the frames, innermost first, without our timers and those outside of the script."""
     return [f for f in thread["frames"] if not f["filename"].endswith(_OUTER_FRAMES + _TIMERS)]
 
@@ -318,28 +364,27 @@ def _shorten_path(filename: str) -> str:
         if mark in filename:
             return filename.split(mark, 1)[1]
     parts = filename.split(f"{os.sep}lib{os.sep}python", 1)
-    if len(parts) == 2:
+    if len(parts) == 2:  # the standard library: "3.11/json/decoder.py" is left, so drop the version
         return parts[1].split(os.sep, 1)[-1]
-    return (
-        str(Path(filename).relative_to(_ROOT))
-        if _is_keepstep(filename)
-        else os.path.basename(filename)
-    )
+    if _is_keepstep(filename):
+        return str(Path(filename).relative_to(_ROOT))
+    return os.path.basename(filename)
 
 
 def _format_stacks(pid: int, threads: ThreadDumps, problem: str) -> str:
+    """Return the text of an incident for one process: its state and stacks, main thread first."""
     process_state = read_process_state(pid) or "gone"
     remark = f": no Python stack: {problem}" if problem else ""
     lines = [f"process {pid} ({process_state}){remark}"]
     for thread in sorted(threads, key=lambda t: t["os_thread_id"] != pid):
-        lines.append(f"  {_name(pid, thread)}{', holds the GIL' if thread['owns_gil'] else ''}")
-        lines += [f"    {_format_frame(f)}" for f in _frames(thread)]
+        lines.append(
+            f"  {_name_thread(pid, thread)}{', holds the GIL' if thread['owns_gil'] else ''}"
+        )
+        lines += [f"    {_format_frame(f)}" for f in _list_frames(thread)]
     return "\n".join(lines)
 
 
-def _name(pid: int, thread: dict[str, Any]) -> str:
-    return (
-        "main thread"
-        if thread["os_thread_id"] == pid
-        else f"thread {thread['thread_name'] or ''}".rstrip()
-    )
+def _name_thread(pid: int, thread: dict[str, Any]) -> str:
+    if thread["os_thread_id"] == pid:
+        return "main thread"
+    return f"thread {thread['thread_name'] or ''}".rstrip()

@@ -1,5 +1,6 @@
-"""PURE: rules for the checkpoints that a script saves itself: which is the newest, and which looks
-half-written.
+"""PURE: rules for the checkpoints that a script saves itself.
+
+They say which one is the newest, and which one looks half-written.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ class ScriptCheckpoint:
 
     path: str  # as the pattern has matched it
     name: str  # where the script writes it
-    stored_at: str  # ``name``, unless it is a backup
-    # Size and time in ns, by what follows the name; "" for a single file.
+    stored_at: str  # where it lies: at ``name``, unless it is a backup
+    # The size in bytes and the mtime in ns of each file. The key is the part of the file's name
+    # after ``name``, so it is "" if the checkpoint is a single file.
     files: dict[str, tuple[int, int]]
-    written_ns: int  # 0: it came with the job's code
-    # In its folder, but not part of a save.
+    written_ns: int  # the mtime of its newest file; 0 if it came with the job's code
+    # Like ``files``, for logs that lie in its folder but are not part of a save.
     logs: dict[str, tuple[int, int]] = field(default_factory=dict, compare=False)
 
     @property
@@ -42,17 +44,23 @@ class ScriptCheckpoint:
 
     @property
     def fingerprint(self) -> str:
-        return hashlib.sha256(ascii((self.name, sorted(self.files.items()))).encode()).hexdigest()[
-            :16
-        ]
+        """A short hash that changes with every save."""
+        description = ascii((self.name, sorted(self.files.items())))
+        return hashlib.sha256(description.encode()).hexdigest()[:16]
 
     def split_logs(self, names: Collection[str]) -> ScriptCheckpoint:
-        """Return it with these files as its logs, unless they are all that the script saves."""
-        logs = {file: facts for file, facts in self.all_files.items() if file in names}
-        files = {file: facts for file, facts in self.all_files.items() if file not in logs}
-        if logs == self.logs or not any(size for size, _ in files.values()):
+        """Return this checkpoint with the files ``names`` moved from ``files`` to ``logs``.
+
+        If no saved data would be left, they are no logs, and nothing changes.
+        """
+        logs = {file: stamp for file, stamp in self.all_files.items() if file in names}
+        files = {file: stamp for file, stamp in self.all_files.items() if file not in logs}
+        has_data_left = any(size for size, _ in files.values())
+        if logs == self.logs or not has_data_left:
             return self
-        written_ns = max(written_ns for _, written_ns in files.values()) if self.written_ns else 0
+        written_ns = 0
+        if self.written_ns:
+            written_ns = max(mtime_ns for _, mtime_ns in files.values())
         return replace(self, files=files, logs=logs, written_ns=written_ns)
 
     def is_part_of(self, other: ScriptCheckpoint) -> bool:
@@ -60,18 +68,22 @@ class ScriptCheckpoint:
         return self.name == other.name and self.files.items() <= other.files.items()
 
     def list_rewritten(self, earlier: ScriptCheckpoint) -> list[str]:
+        """Return the files that both have, but with another size or time."""
         return [
-            file for file, facts in earlier.files.items() if self.files.get(file, facts) != facts
+            file
+            for file, stamp in earlier.files.items()
+            if file in self.files and self.files[file] != stamp
         ]
 
 
 def sort_newest_first(checkpoints: Iterable[ScriptCheckpoint]) -> list[ScriptCheckpoint]:
     """Sort by time, and then by the numbers in the name."""
-    return sorted(
-        checkpoints,
-        key=lambda one: (one.written_ns, [*map(int, re.findall(r"\d+", one.name))], one.name),
-        reverse=True,
-    )
+
+    def age_key(checkpoint: ScriptCheckpoint) -> tuple[int, list[int], str]:
+        numbers = [int(digits) for digits in re.findall(r"\d+", checkpoint.name)]
+        return checkpoint.written_ns, numbers, checkpoint.name
+
+    return sorted(checkpoints, key=age_key, reverse=True)
 
 
 def name_series(name: str) -> str:
@@ -82,48 +94,56 @@ def name_series(name: str) -> str:
 def find_gap(
     checkpoint: ScriptCheckpoint, older: Sequence[ScriptCheckpoint], unverified: Collection[str]
 ) -> str | None:
-    """Return why it looks half-written beside the one before it.
+    """Return why a checkpoint looks half-written beside the previous one; None if it does not.
 
-    ``unverified``: its files that may be cut short.
+    ``older``: the earlier checkpoints, the newest first.
+    ``unverified``: the checkpoint's files whose format does not show whether they are cut short.
     """
     series = name_series(checkpoint.name)
-    before = next((one for one in older if one.bytes and name_series(one.name) == series), None)
-    if before is None:
+    previous = next(
+        (other for other in older if other.bytes and name_series(other.name) == series), None
+    )
+    if previous is None:
         return None
-    if len(checkpoint.files) < len(before.files):
+    if len(checkpoint.files) < len(previous.files):
         return (
-            f"it has only {len(checkpoint.files)} of the {len(before.files)} files of the one "
+            f"it has only {len(checkpoint.files)} of the {len(previous.files)} files of the one "
             "before"
         )
-    for file in before.files.keys() & unverified:
+    for file in previous.files.keys() & unverified:
         size, written_ns = checkpoint.files[file]
-        if size < before.files[file][0] and (size == 0 or written_ns == checkpoint.written_ns):
+        previous_size, _ = previous.files[file]
+        was_written_last = written_ns == checkpoint.written_ns
+        if size < previous_size and (size == 0 or was_written_last):
             return f"{checkpoint.path}{file} was written last, and is shorter than the one before"
-    if before.name == checkpoint.name and (stale := _find_stale_file(checkpoint, before)):
+    is_saved_in_place = previous.name == checkpoint.name
+    if is_saved_in_place and (stale := _find_stale_file(checkpoint, previous)):
         return f"{checkpoint.path}{stale} is still from an earlier save"
     return None
 
 
-def _find_stale_file(folder: ScriptCheckpoint, before: ScriptCheckpoint) -> str | None:
-    """Return the next file that a save in place has not reached.
+def _find_stale_file(folder: ScriptCheckpoint, previous: ScriptCheckpoint) -> str | None:
+    """Return the first file in ``folder`` that the newest save has not overwritten, if any.
 
-    ``before`` shows their order, but may be several saves older.
+    ``previous`` is a whole version of the same folder. Its times show the order in which the
+    script writes the files, and how long a save takes. It may be several saves older.
     """
-    old = {
-        file: written_ns for file, (_, written_ns) in before.files.items() if file in folder.files
+    old_times_ns = {
+        file: mtime_ns for file, (_, mtime_ns) in previous.files.items() if file in folder.files
     }
-    rewritten = folder.list_rewritten(before)
+    new_times_ns = {file: mtime_ns for file, (_, mtime_ns) in folder.files.items()}
+    rewritten = folder.list_rewritten(previous)
     if not rewritten:
         return None
-    began_ns = min(old[file] for file in rewritten)
-    restarted_ns = max(folder.files[file][1] for file in rewritten if old[file] == began_ns)
-    oldest_ns = restarted_ns - (max(old.values()) - began_ns) - JITTER_NS
-    expected = sorted((file for file in old if old[file] >= began_ns), key=lambda file: old[file])
-    return next(
-        (
-            file
-            for file in expected
-            if folder.files[file] == before.files[file] or folder.files[file][1] < oldest_ns
-        ),
-        None,
-    )
+    old_save_began_ns = min(old_times_ns[file] for file in rewritten)
+    first_files = [file for file in rewritten if old_times_ns[file] == old_save_began_ns]
+    new_save_began_ns = max(new_times_ns[file] for file in first_files)
+    save_duration_ns = max(old_times_ns.values()) - old_save_began_ns
+    # A file that is older than this comes from one of the saves in between.
+    earliest_plausible_ns = new_save_began_ns - save_duration_ns - JITTER_NS
+    saved_files = [file for file in old_times_ns if old_times_ns[file] >= old_save_began_ns]
+    for file in sorted(saved_files, key=lambda file: old_times_ns[file]):
+        is_unchanged = folder.files[file] == previous.files[file]
+        if is_unchanged or new_times_ns[file] < earliest_plausible_ns:
+            return file
+    return None

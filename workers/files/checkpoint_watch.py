@@ -1,5 +1,6 @@
-"""Follows the saves of a running script: notes when one is finished, and backs it up if the next
-may destroy it.
+"""Follows the saves of a running script.
+
+It notes when a save is finished, and backs it up if the next one may destroy it.
 """
 
 from __future__ import annotations
@@ -23,21 +24,23 @@ LOG_S = 3.0  # text that is still being written after this time is a log
 REWRITTEN_LOG_S = 60.0  # the same for a file that has lost bytes, as in a save
 _BINARY = re.compile(rb"[\x00-\x06]")
 
-
 FILE_SETTLES_S = 1.0  # a script that fails in a save closes the file before it ends
 FOLDER_SETTLES_S = 60.0  # a script may pause between the files of a folder
-OTHER_NODES_S = 1.5  # until they have listed a file that they opened
-STALE_S = 300.0  # of saving without an end, before we warn
+OTHER_NODES_S = 1.5  # other nodes need this long to list a file that they have opened
+STALE_S = 300.0  # we warn if a save has not ended after this time
 
 
-def _settles_s(checkpoint: ScriptCheckpoint) -> float:
+def _settle_time_s(checkpoint: ScriptCheckpoint) -> float:
+    """Return how long a checkpoint must stay unchanged before we trust that its save is over."""
     return FOLDER_SETTLES_S if checkpoint.is_folder else FILE_SETTLES_S
 
 
 class CheckpointWatch:
-    """Follows the saves of one generation.
+    """Follows the saves that a script makes in one generation, and backs them up if necessary.
 
     ``sees_all``: this node sees what the other nodes write.
+    ``doubtful``: the fingerprint of the checkpoint that the script resumed from, while that may
+    still turn out to be torn.
     """
 
     def __init__(
@@ -50,17 +53,17 @@ class CheckpointWatch:
     ) -> None:
         self.checkpoints = checkpoints
         self._keep_gb = keep_gb
-        self._sees_all = sees_all
-        self.doubtful = (
-            choice.checkpoint.fingerprint if choice.checkpoint and choice.is_doubtful else None
-        )
-        self._seen: dict[str, ScriptCheckpoint] = {}  # the last whole version under each name
-        self._seen_at = 0.0
-        self._gap: str | None = None
+        self._sees_all_files = sees_all
+        self.doubtful: str | None = None
+        if choice.checkpoint and choice.is_doubtful:
+            self.doubtful = choice.checkpoint.fingerprint
+        self._last_whole: dict[str, ScriptCheckpoint] = {}  # the last whole version under each name
+        self._last_whole_at = 0.0
+        self._gap: str | None = None  # why the newest checkpoint looks half-written
         self._gap_since = 0.0
         self._other_nodes = other_nodes
-        self._logs = LogFinder(checkpoints.files, checkpoints.record.logs)
-        self._newest: ScriptCheckpoint | None = None
+        self._log_finder = LogFinder(checkpoints.files, checkpoints.record.logs)
+        self._save_in_progress: ScriptCheckpoint | None = None
         self._changed_at = 0.0
         self._saving_since: float | None = None
 
@@ -70,56 +73,82 @@ class CheckpointWatch:
         self.checkpoints.save(replace(self.checkpoints.record, suspect=None))
 
     def look(self, now: float, writing: OpenInodeLister, tick: TickCallback) -> None:
-        """Check the script's newest save. Raises the errors of disk and storage."""
-        own = self.checkpoints
+        """Check the script's newest save. Raises the errors of disk and storage.
+
+        ``writing`` returns the inodes that the ranks have open for writing.
+        """
+        checkpoints = self.checkpoints
         with contextlib.suppress(Changed, FileNotFoundError):  # the script is saving
-            found = own.list_all(tick)
-            if not found or found[0].fingerprint == self.doubtful:  # it must not replace the backup
+            newest_first = checkpoints.list_all(tick)
+            if not newest_first:
                 return
-            newest = found[0]
-            if newest.stored_at != newest.name:
-                # The script has probably deleted it on purpose.
+            newest = newest_first[0]
+            if newest.fingerprint == self.doubtful:  # it must not replace the backup
+                return
+            is_only_backup_left = newest.stored_at != newest.name
+            if is_only_backup_left:
+                # The script has probably deleted its checkpoint on purpose.
                 if self._has_gap_lasted("it is missing", now, FOLDER_SETTLES_S):
-                    own.retire_backup(newest)
+                    checkpoints.retire_backup(newest)
                 return
             self.doubtful = None
-            is_new = newest != self._seen.get(newest.name)
-            open_files = self._list_open(newest, writing) if is_new else set()
-            if open_files is None:
+            is_new = newest != self._last_whole.get(newest.name)
+            open_files = self._list_open_files(newest, writing) if is_new else set()
+            if open_files is None:  # a rank has died
                 return
-            if (
-                newest.is_folder
-                and (logs := self._logs.update(newest, open_files, now)) != own.record.logs
-            ):
-                own.save(replace(own.record, logs=logs))
-            elif is_new:
-                self._follow_save(found, bool(open_files), now, tick)
-            elif now - self._seen_at >= _settles_s(newest):
-                own.save(replace(own.record, settled=newest.fingerprint))
+            if newest.is_folder:
+                logs = self._log_finder.update(newest, open_files, now)
+                if logs != checkpoints.record.logs:
+                    # The next call sees the checkpoint without these logs.
+                    checkpoints.save(replace(checkpoints.record, logs=logs))
+                    return
+            if is_new:
+                self._follow_save(newest_first, bool(open_files), now, tick)
+            elif now - self._last_whole_at >= _settle_time_s(newest):
+                checkpoints.save(replace(checkpoints.record, settled=newest.fingerprint))
 
-    def _list_open(self, newest: ScriptCheckpoint, writing: OpenInodeLister) -> set[str] | None:
-        """Return its files that a rank is writing; None if a rank has died."""
+    def _list_open_files(
+        self, newest: ScriptCheckpoint, list_open_inodes: OpenInodeLister
+    ) -> set[str] | None:
+        """Return the checkpoint's files that a rank is writing; None if a rank has died.
+
+        Logs do not count. The names are keys of ``newest.files``.
+        """
         inodes = {name: info.st_ino for name, info in self.checkpoints.files.walk(newest.name)}
-        busy = writing()
-        if busy is None:
+        open_inodes = list_open_inodes()
+        if open_inodes is None:
             return None
-        names = {name for name, inode in inodes.items() if inode in busy}
+        open_names = {name for name, inode in inodes.items() if inode in open_inodes}
         if self._other_nodes:
-            names |= self._other_nodes.read(set(inodes))
-        return {name.removeprefix(newest.name) for name in names} - newest.logs.keys()
+            open_names |= self._other_nodes.read(set(inodes))
+        return {name.removeprefix(newest.name) for name in open_names} - newest.logs.keys()
 
     def _follow_save(
-        self, found: Sequence[ScriptCheckpoint], is_open: bool, now: float, tick: TickCallback
+        self,
+        newest_first: Sequence[ScriptCheckpoint],
+        is_open: bool,
+        now: float,
+        tick: TickCallback,
     ) -> None:
-        newest = found[0]
-        earlier = self._seen.get(found[0].name)
-        if newest != self._newest:
-            self._newest = newest
+        """Watch a save that we have not seen finished yet. Once it is, back it up if necessary.
+
+        ``is_open``: a rank is writing one of its files.
+        """
+        newest, *older = newest_first
+        earlier = self._last_whole.get(newest.name)
+        if newest != self._save_in_progress:
+            self._save_in_progress = newest
             self._changed_at = now
         if self._saving_since is None:
             self._saving_since = now
-        names = {one.name for one in found if one.stored_at == one.name}
-        needs_backup = len(names) == 1 or (earlier and newest.list_rewritten(earlier))
+        existing_names = {
+            checkpoint.name
+            for checkpoint in newest_first
+            if checkpoint.stored_at == checkpoint.name
+        }
+        # In both cases, the next save may destroy the only current checkpoint.
+        is_saved_in_place = earlier and newest.list_rewritten(earlier)
+        needs_backup = len(existing_names) == 1 or is_saved_in_place
         if needs_backup and now - self._saving_since >= STALE_S:
             text = (
                 f"KeepStep has no current copy of {self.checkpoints.when}, "
@@ -129,14 +158,17 @@ class CheckpointWatch:
                 f"{text}. Keep other files out of it, or save under a new name each time",
                 EventReason.RECORD_INCOMPLETE,
             )
-        if is_open or not self._looks_finished(newest, found[1:], now, tick):
+        if is_open or not self._looks_finished(newest, older, now, tick):
             return
         if needs_backup:
             self._back_up(newest, tick)
-        self._seen = {name: one for name, one in self._seen.items() if name in names} | {
-            newest.name: newest
+        self._last_whole = {
+            name: checkpoint
+            for name, checkpoint in self._last_whole.items()
+            if name in existing_names
         }
-        self._seen_at = now
+        self._last_whole[newest.name] = newest
+        self._last_whole_at = now
         self._saving_since = None
         self._gap = None
 
@@ -147,86 +179,104 @@ class CheckpointWatch:
         now: float,
         tick: TickCallback,
     ) -> bool:
+        """Return whether a save that no rank has open looks complete."""
         problem, unverified = self.checkpoints.inspect(newest, tick)
-        if problem or (unverified and self._other_nodes and now - self._changed_at < OTHER_NODES_S):
+        # Another node may be writing a file that it has not listed as open yet.
+        may_be_open_elsewhere = self._other_nodes and now - self._changed_at < OTHER_NODES_S
+        if problem or (unverified and may_be_open_elsewhere):
             return False
         gap = find_gap(newest, older, unverified)
-        return gap is None or self._has_gap_lasted(gap, now, _settles_s(newest))
+        return gap is None or self._has_gap_lasted(gap, now, _settle_time_s(newest))
 
     def _has_gap_lasted(self, gap: str, now: float, limit_s: float) -> bool:
-        """If it has, no save is under way: the script simply saves less than before."""
+        """Return whether the checkpoint has looked incomplete in this same way for ``limit_s``.
+
+        Then no save is under way, and the script simply saves less than before.
+        """
         if gap != self._gap:  # a slow save has moved on
             self._gap = gap
             self._gap_since = now
         return now - self._gap_since >= limit_s
 
     def _back_up(self, newest: ScriptCheckpoint, tick: TickCallback) -> None:
-        own = self.checkpoints
-        if own.record.backup and own.record.backup.fingerprint == newest.fingerprint:
+        checkpoints = self.checkpoints
+        if (
+            checkpoints.record.backup
+            and checkpoints.record.backup.fingerprint == newest.fingerprint
+        ):
             return
-        obstacle = self._find_obstacle(newest)
+        obstacle = self._explain_no_backup(newest)
         if obstacle:
             text = (
-                f"KeepStep keeps no copy of {own.when}, because {obstacle}. "
+                f"KeepStep keeps no copy of {checkpoints.when}, because {obstacle}. "
                 "Make sure that a save never replaces your only checkpoint"
             )
-            own.say(text, EventReason.RECORD_INCOMPLETE)
+            checkpoints.say(text, EventReason.RECORD_INCOMPLETE)
             return
-        own.back_up(own.files, newest, tick)
+        checkpoints.back_up(checkpoints.files, newest, tick)
 
-    def _find_obstacle(self, newest: ScriptCheckpoint) -> str | None:
-        if newest.is_folder and not self._sees_all:
+    def _explain_no_backup(self, newest: ScriptCheckpoint) -> str | None:
+        """Return why we cannot back this checkpoint up; None if we can."""
+        if newest.is_folder and not self._sees_all_files:
             return "no node sees the whole folder without a shared disk"
-        needed = sum(size for size, _ in newest.all_files.values())
-        if needed > min(self._keep_gb * GB, self.checkpoints.files.measure_spare_bytes()):
+        needed_bytes = sum(size for size, _ in newest.all_files.values())
+        if needed_bytes > min(self._keep_gb * GB, self.checkpoints.files.measure_spare_bytes()):
             return f"copies are limited to {describe_limit(self._keep_gb)}"
         return None
 
 
 @dataclass(frozen=True)
 class _FileSample:
-    facts: tuple[int, int]  # size and time
-    tail: bytes | None  # None: its format is not that of a log
-    counts_at: float
+    """What we last saw of a file that may be a log."""
+
+    size: int
+    mtime_ns: int
+    tail: bytes | None  # its last bytes; None if its format is not that of a log
+    may_be_log_at: float  # until then, writes to it may belong to a save
 
 
 class LogFinder:
     """Finds the logs in a checkpoint's folder. They do not show whether a save is finished.
 
-    A log has text or TensorBoard's events, stays open or gains lines, and loses no bytes."""
+    A log has text or TensorBoard's events, stays open or gains lines, and loses no bytes.
+    """
 
     def __init__(self, files: ScriptFiles, logs: Iterable[str]) -> None:
         self._files = files
-        self._logs = set(logs)
+        self._log_names = set(logs)
         self._samples: dict[str, _FileSample] = {}
 
     def update(
         self, folder: ScriptCheckpoint, open_files: Collection[str], now: float
     ) -> tuple[str, ...]:
-        """Return all logs so far, by what follows the folder's name. Raises OSError."""
-        for file, facts in folder.all_files.items():
-            old = self._samples.get(file) or _FileSample((0, 0), b"", now + LOG_S)
+        """Look at the folder's files again, and return all logs so far. Raises OSError.
+
+        The names are keys of ``folder.all_files``.
+        """
+        for file, (size, mtime_ns) in folder.all_files.items():
+            old = self._samples.get(file) or _FileSample(0, 0, b"", now + LOG_S)
             new = old
-            has_grown = False
-            if facts != old.facts:
-                tail = self._read_tail(folder.name + file, facts[0])
-                is_appended = (
-                    tail is not None
-                    and self._read_tail(folder.name + file, old.facts[0]) == old.tail
-                )
-                has_grown = is_appended and facts[0] > old.facts[0] and b"\n" in (old.tail or b"")
-                new = self._samples[file] = _FileSample(
-                    facts, tail, old.counts_at if is_appended else now + REWRITTEN_LOG_S
-                )
+            has_gained_lines = False
+            if (size, mtime_ns) != (old.size, old.mtime_ns):
+                name = folder.name + file
+                tail = self._read_tail(name, size)
+                is_appended = tail is not None and self._read_tail(name, old.size) == old.tail
+                had_lines = b"\n" in (old.tail or b"")
+                has_gained_lines = is_appended and size > old.size and had_lines
+                may_be_log_at = old.may_be_log_at if is_appended else now + REWRITTEN_LOG_S
+                new = _FileSample(size, mtime_ns, tail, may_be_log_at)
+                self._samples[file] = new
                 if not is_appended:
-                    self._logs.discard(file)
-            if new.tail is not None and now >= new.counts_at and (has_grown or file in open_files):
-                self._logs.add(file)
-        return tuple(sorted(self._logs))
+                    self._log_names.discard(file)
+            is_in_use = has_gained_lines or file in open_files
+            if new.tail is not None and now >= new.may_be_log_at and is_in_use:
+                self._log_names.add(file)
+        return tuple(sorted(self._log_names))
 
     def _read_tail(self, name: str, end: int) -> bytes | None:
+        """Return the last bytes before the offset ``end``; None if the file cannot be a log."""
         with self._files.open(name) as file:
-            if is_complete_file(file, name) is not None:
+            if is_complete_file(file, name) is not None:  # it has a checkpoint's format
                 return None
             start = file.seek(max(0, end - TAIL_BYTES))
             tail = file.read(end - start)

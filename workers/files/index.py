@@ -1,7 +1,7 @@
-"""The format of ``files/`` in an object store, which holds what a job's scripts wrote to ``work/``
-and ``saved/`` on their nodes.
+"""The format of ``files/`` in an object store.
 
-Each version of a file is an object of its own in ``files/data/``. Each node writes one index,
+That folder holds what a job's scripts wrote to ``work/`` and ``saved/`` on their nodes. Each
+version of a file is an object of its own in ``files/data/``. Each node writes one index,
 ``files/<id>.json``, after the objects that it names. So nodes never overwrite each other, and an
 interrupted upload is never visible. The newest version of a path counts.
 """
@@ -34,9 +34,7 @@ NEVER = (0, -1)
 
 @dataclass(frozen=True)
 class FileVersion:
-    """A file, a link, or, with neither ``data`` nor ``link``, the fact that the path was
-    deleted.
-    """
+    """One version of a file or a link. With neither ``data`` nor ``link``, it is a deletion."""
 
     generation: FileGeneration
     written_ns: int  # decides between nodes in one generation, as on a shared disk
@@ -49,6 +47,7 @@ class FileVersion:
 
     @property
     def age_key(self) -> tuple[FileGeneration, int, str]:
+        """A sort key that is greater for the newer of two versions."""
         return self.generation, self.written_ns, self.data or ""
 
 
@@ -85,7 +84,7 @@ def files_folder(storage_url: str) -> RemoteFolder:
 def read_indexes(files: RemoteFolder) -> list[MirrorIndex]:
     """Return all indexes. Raises StateError if one is damaged, and the errors of storage."""
     indexes = []
-    for url, data in _read_texts(files, sys.maxsize):
+    for url, data in _read_index_files(files, sys.maxsize):
         try:
             indexes.append(_INDEX.validate_json(data))
         except ValueError:
@@ -96,11 +95,12 @@ def read_indexes(files: RemoteFolder) -> list[MirrorIndex]:
 def scan_indexes(
     files: RemoteFolder, top: str, limit: int, budget: MemoryBudget
 ) -> Iterator[MirrorIndex]:
-    """Yield only the versions whose paths begin with ``top``.
+    """Yield each index with only the versions whose paths begin with ``top``.
 
-    ``limit``: bytes of all indexes together. Raises like ``read_indexes``.
+    Unlike ``read_indexes``, it parses one entry at a time, and charges ``budget`` for what it
+    keeps. ``limit`` is for the bytes of all indexes together. Raises like ``read_indexes``.
     """
-    for url, data in _read_texts(files, limit):
+    for url, data in _read_index_files(files, limit):
         index = MirrorIndex()
         try:
             for text in split_entries([data], _OPENING, _ENTRY, rb"\}"):
@@ -113,16 +113,19 @@ def scan_indexes(
         yield index
 
 
-def _read_texts(files: RemoteFolder, limit: int) -> Iterator[tuple[str, bytes]]:
-    left = limit
-    for file in (file for file in files.files() if file.name.endswith(".json")):
-        if file.size > left:
+def _read_index_files(files: RemoteFolder, limit_bytes: int) -> Iterator[tuple[str, bytes]]:
+    """Yield the URL and the content of each index. Raises StateError beyond ``limit_bytes``."""
+    bytes_left = limit_bytes
+    for file in files.files():
+        if not file.name.endswith(".json"):
+            continue
+        if file.size > bytes_left:
             raise StateError(
-                f"the lists in {files.url} exceed {limit >> 20} MiB; "
+                f"the lists in {files.url} exceed {limit_bytes >> 20} MiB; "
                 "let the job write fewer files, or use `outputs`"
             )
-        data = files.read_at_once(file, min(left, INDEX_BYTES))
-        left -= len(data)
+        data = files.read_at_once(file, min(bytes_left, INDEX_BYTES))
+        bytes_left -= len(data)
         yield f"{files.url}/{file.name}", data
 
 
@@ -132,9 +135,10 @@ def find_newest_versions(indexes: Iterable[MirrorIndex]) -> dict[str, FileVersio
     Ignores paths outside of TOPS, because a job can write to its storage.
     """
     pairs = [
-        pair
+        (path, version)
         for index in indexes
-        for pair in index.versions.items()
-        if is_plain_path(pair[0]) and pair[0].split("/")[0] in TOPS
+        for path, version in index.versions.items()
+        if is_plain_path(path) and path.split("/")[0] in TOPS
     ]
+    # The newest version of a path comes last, and so replaces the others in the dict.
     return dict(sorted(pairs, key=lambda pair: pair[1].age_key))

@@ -24,15 +24,15 @@ FOLDER = "kernels"  # in the job's storage, with an archive for each position am
 MAX_BYTES = 2 << 30  # a script with ever new shapes must not fill the storage
 # A compiler writes these in place, for its own CPU. PyTorch builds a missing one again.
 NATIVE = (".so", ".o", ".gch", ".pch")
-_TOP = "torchinductor_"
+_CACHE_PREFIX = "torchinductor_"
 # Headers are huge, and the last two are unfinished files.
-_STAYS = ("/locks/", "/precompiled_headers/", "/.", "/tmp.")
+_NOT_PORTABLE = ("/locks/", "/precompiled_headers/", "/.", "/tmp.")
 
 
 def scan_kernel_cache(tmp: Path) -> dict[str, stat_result]:
     """Return the files of the cache. Raises OSError."""
     root = LocalFolder(tmp, tmp)
-    tops = [name for name in root.folders() if name.startswith(_TOP)]
+    tops = [name for name in root.folders() if name.startswith(_CACHE_PREFIX)]
     return {
         path: info
         for top in tops
@@ -42,7 +42,8 @@ def scan_kernel_cache(tmp: Path) -> dict[str, stat_result]:
 
 
 def is_portable(path: str) -> bool:
-    return not any(part in path for part in (*_STAYS, "/__pycache__/"))
+    """Return whether a file of the cache belongs in the archive for other nodes."""
+    return not any(part in path for part in (*_NOT_PORTABLE, "/__pycache__/"))
 
 
 def store_kernels(
@@ -55,7 +56,8 @@ def store_kernels(
     _check_size(info.st_size for info in files.values())
     with tempfile.TemporaryFile(dir=tmp) as packed:
         with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
-            archive.comment = json.dumps([str(tmp), _machine()]).encode()
+            # The node that unpacks it needs these to correct paths, and to skip foreign code.
+            archive.comment = json.dumps([str(tmp), _hash_machine_type()]).encode()
             for path, info in files.items():
                 archive.writestr(
                     path, b"".join(read_unchanged(LocalFolder(tmp, tmp), path, info, tick))
@@ -67,19 +69,18 @@ def store_kernels(
 
 
 def find_kernel_archive(storage_url: str, position: int) -> str | None:
-    """Return the archive for ``position``.
+    """Return the name of the archive for the node at ``position``, or else of the first node's.
 
     The stages of a pipeline have different kernels, but those of the first node beat none.
     """
     folder = open_folder(storage_url).child(FOLDER)
-    return next(
-        (
-            name
-            for name in dict.fromkeys((f"{position}.zip", "0.zip"))
-            if folder.size(name) is not None
-        ),
-        None,
-    )
+    names = [f"{position}.zip"]
+    if position != 0:
+        names.append("0.zip")
+    for name in names:
+        if folder.size(name) is not None:
+            return name
+    return None
 
 
 def fetch_kernels(tmp: Path, storage_url: str, name: str) -> None:
@@ -87,20 +88,27 @@ def fetch_kernels(tmp: Path, storage_url: str, name: str) -> None:
 
     Raises BadZipFile, StateError, OSError, and the errors of storage.
     """
-    with tempfile.TemporaryFile(dir=tmp) as packed, tempfile.TemporaryDirectory(dir=tmp) as fresh:
+    with (
+        tempfile.TemporaryFile(dir=tmp) as packed,
+        tempfile.TemporaryDirectory(dir=tmp) as unpacked,
+    ):
         packed.writelines(open_folder(storage_url).child(FOLDER).read(name))
         with zipfile.ZipFile(packed) as archive:
             _check_size(member.file_size for member in archive.infolist())
             old_tmp, machine = json.loads(archive.comment)
-            native_runs = machine == _machine()
+            can_run_native_code = machine == _hash_machine_type()
             archive.extractall(
-                fresh,
-                [path for path in archive.namelist() if native_runs or not path.endswith(NATIVE)],
+                unpacked,
+                [
+                    path
+                    for path in archive.namelist()
+                    if can_run_native_code or not path.endswith(NATIVE)
+                ],
             )
         # Triton lists the files of a kernel with absolute paths.
-        for group in Path(fresh).rglob("__grp__*"):
+        for group in Path(unpacked).rglob("__grp__*"):
             group.write_text(group.read_text().replace(f'"{old_tmp}/', f'"{tmp}/'))
-        for top in Path(fresh).glob(f"{_TOP}*"):
+        for top in Path(unpacked).glob(f"{_CACHE_PREFIX}*"):
             top.rename(tmp / top.name)
 
 
@@ -112,19 +120,12 @@ def _check_size(sizes: Iterable[int]) -> None:
         )
 
 
-def _machine() -> str:
-    """Return what native code depends on.
+def _hash_machine_type() -> str:
+    """Return a hash of all that native code depends on: architecture, libc and CPU features.
 
     PyTorch compiles with -march=native, but its keys don't name the CPU.
     """
-    features = next(
-        (
-            line
-            for line in Path("/proc/cpuinfo").read_text().splitlines()
-            if line.startswith(("flags", "Features"))
-        ),
-        "",
-    )
-    return hashlib.sha256(
-        repr((platform.machine(), platform.libc_ver(), features)).encode()
-    ).hexdigest()
+    cpu_info = Path("/proc/cpuinfo").read_text().splitlines()
+    features = next((line for line in cpu_info if line.startswith(("flags", "Features"))), "")
+    description = repr((platform.machine(), platform.libc_ver(), features))
+    return hashlib.sha256(description.encode()).hexdigest()

@@ -59,18 +59,25 @@ OpenInodeLister = Callable[[], Collection[int] | None]
 
 @dataclass
 class _MirrorState:
+    """What a node remembers about its files and their copies in storage."""
+
     name: str = field(default_factory=lambda: f"{uuid.uuid4().hex}.json")  # of this node's index
     generation: FileGeneration = NEVER  # the newest one that began here
     index: MirrorIndex = field(default_factory=MirrorIndex)
-    # Of the files here that came from the bundle or storage has.
+    # The ``file_stamp`` of each file that needs no upload: it is in the bundle or in storage.
     stamps: dict[str, tuple[int, int, int]] = field(default_factory=dict)
-    # That these files have in storage.
+    # The version in storage that each file here corresponds to.
     versions: dict[str, FileVersion] = field(default_factory=dict)
     # Stamps of files whose writer may have been killed.
     doubtful: dict[str, tuple[int, int, int]] = field(default_factory=dict)
 
 
 _STATE = TypeAdapter(_MirrorState)
+
+
+def _list_no_inodes() -> Collection[int]:
+    """Serve as the ``OpenInodeLister`` while no rank runs."""
+    return ()
 
 
 class FileMirror:
@@ -84,7 +91,7 @@ class FileMirror:
     def __init__(self, home: Path, storage_url: str, say: Callable[[str], None]) -> None:
         self._root = LocalFolder(home, home)
         self._url = storage_url
-        self._say = say
+        self._warn = say
 
     @property
     def is_new(self) -> bool:
@@ -93,58 +100,58 @@ class FileMirror:
 
     def begin(self, generation: FileGeneration, tick: TickCallback) -> None:
         """Bring the folders up to date before ``generation`` starts. Raises StateError too."""
-        with self._locked() as state:
-            # Else another agent on this machine was faster, and its ranks may run.
+        with self._lock_state() as state:
+            # Otherwise another agent on this machine was faster, and its ranks may be running.
             if state.generation < generation:
-                # What an agent left when it died.
-                self._push(state, state.generation, tick, tuple, killed=True)
+                # First upload what an earlier agent left when it died.
+                self._push(state, state.generation, tick, _list_no_inodes, killed=True)
                 self._pull(state, tick, (*SCRIPT_TOPS, BACKUP))
                 state.generation = generation
-                self._save(state)
+                self._save_state(state)
 
     def push(
         self,
         generation: FileGeneration | None,
         tick: TickCallback,
-        writing: OpenInodeLister = tuple,
+        writing: OpenInodeLister = _list_no_inodes,
         killed: bool = False,
     ) -> list[str]:
         """Copy what has changed to storage, and return the paths that are still being written.
 
-        ``generation``: the one that wrote
-        them; None: the last that began here. ``killed``: its ranks did not all exit with code 0.
+        ``generation``: the one that wrote the files. None means the last that began here.
+        ``writing``: returns the inodes that are open for writing.
+        ``killed``: the generation's ranks did not all exit with code 0.
         """
         if self.is_new:
             return []
-        with self._locked() as state:
-            return self._push(
-                state, state.generation if generation is None else generation, tick, writing, killed
-            )
+        with self._lock_state() as state:
+            if generation is None:
+                generation = state.generation
+            return self._push(state, generation, tick, writing, killed)
 
     def pull(self, tick: TickCallback, tops: Collection[str]) -> None:
         """Get the newest versions of all files at or below ``tops``.
 
         Call it only while no rank runs. Raises StateError too.
         """
-        with self._locked() as state:
+        with self._lock_state() as state:
             self._pull(state, tick, tops)
 
     def export(self, since_ns: int) -> None:
-        """Copy what a job has written on a disk since ``since_ns``, so that it can continue in the
-        object store.
+        """Copy what a job has written on a disk since ``since_ns`` to the object store.
 
-        Changes nothing here.
+        The job can then continue there. Nothing changes on the disk.
         """
-        written = {
-            path: info for path, info in self._scan()[0].items() if info.st_ctime_ns >= since_ns
-        }
+        files, _ = self._scan()
+        written = {path: info for path, info in files.items() if info.st_ctime_ns >= since_ns}
         versions = {path: self._export_file(path, info) for path, info in written.items()}
-        files_folder(self._url).write(_MirrorState().name, [MirrorIndex(NEVER, versions).dumps()])
+        new_index_name = _MirrorState().name
+        files_folder(self._url).write(new_index_name, [MirrorIndex(NEVER, versions).dumps()])
 
     def _export_file(self, path: str, info: os.stat_result) -> FileVersion:
         version = self._upload(path, info, NEVER, whole=True, tick=lambda: None)
         for home in (self._root.url, os.path.realpath(self._root.url)):
-            # On a node, the job's folder has another path.
+            # Make links into the job's folder relative, because it has another path on a node.
             if version.link and is_below(version.link, home):
                 version = replace(
                     version, link=os.path.relpath(version.link, Path(home, path).parent)
@@ -157,47 +164,46 @@ class FileMirror:
         state: _MirrorState,
         generation: FileGeneration,
         tick: TickCallback,
-        writing: OpenInodeLister,
+        list_open_inodes: OpenInodeLister,
         killed: bool,
     ) -> list[str]:
-        found, closed = self._scan()
+        """Upload changed files and record deleted ones. Return the paths still being written."""
+        files, unlisted_folders = self._scan()
         changed = {
-            path: info for path, info in found.items() if file_stamp(info) != state.stamps.get(path)
+            path: info for path, info in files.items() if file_stamp(info) != state.stamps.get(path)
         }
         deleted = {
             path
-            for path in state.stamps.keys() - found.keys()
-            if not any(is_below(path, folder) for folder in closed)
+            for path in state.stamps.keys() - files.keys()
+            if not any(is_below(path, folder) for folder in unlisted_folders)
         }
-        if not (changed or deleted or state.index.unfinished) or (busy := writing()) is None:
+        if not (changed or deleted or state.index.unfinished):
             return []
-        if killed:  # saved first, because storage may accept these files only later
+        open_inodes = list_open_inodes()
+        if open_inodes is None:  # a rank has died, so a closed file may be half-written
+            return []
+        if killed:  # save that first, because storage may accept these files only later
             state.doubtful = {
                 path: file_stamp(info)
                 for path, info in changed.items()
                 if path.startswith(SCRIPT_TOPS)
             }
-            self._save(state)
-        new = {}
-        unfinished = [path for path, info in changed.items() if info.st_ino in busy]
+            self._save_state(state)
+        new_versions = {}
+        unfinished = [path for path, info in changed.items() if info.st_ino in open_inodes]
         for path in changed.keys() - unfinished:
+            is_whole = state.doubtful.get(path) != file_stamp(changed[path])
             try:
-                new[path] = self._upload(
-                    path,
-                    changed[path],
-                    generation,
-                    state.doubtful.get(path) != file_stamp(changed[path]),
-                    tick,
-                )
+                new_versions[path] = self._upload(path, changed[path], generation, is_whole, tick)
             except Changed:
                 unfinished.append(path)
-                # The script may have deleted an old checkpoint in favor of this one.
+                # Postpone deletions: the script may have deleted an old checkpoint for this one.
                 deleted = set()
-        # Its time is unknown, so another node's write in this generation wins.
-        new |= dict.fromkeys(deleted, FileVersion(generation, 0))
-        index = MirrorIndex(generation, state.index.versions | new, sorted(unfinished))
+        # The time of a deletion is unknown, so another node's write in this generation wins.
+        new_versions |= dict.fromkeys(deleted, FileVersion(generation, written_ns=0))
+        index = MirrorIndex(generation, state.index.versions | new_versions, sorted(unfinished))
         if index != state.index:
-            self._commit(state, index, {path: changed.get(path) for path in new})
+            self._commit(state, index, {path: changed.get(path) for path in new_versions})
         return unfinished
 
     def _upload(
@@ -208,6 +214,7 @@ class FileMirror:
         whole: bool,
         tick: TickCallback,
     ) -> FileVersion:
+        """Store a file as a new object, and return its version. A link needs no object."""
         if stat.S_ISLNK(info.st_mode):
             folder, link = locate_file(self._root, path)
             with folder.entered() as handle:
@@ -215,11 +222,8 @@ class FileMirror:
                     generation, info.st_ctime_ns, link=os.readlink(link, dir_fd=handle)
                 )
         name = uuid.uuid4().hex
-        size, xxh3 = (
-            files_folder(self._url)
-            .child(DATA)
-            .write(name, read_unchanged(self._root, path, info, tick))
-        )
+        objects = files_folder(self._url).child(DATA)
+        size, xxh3 = objects.write(name, read_unchanged(self._root, path, info, tick))
         return FileVersion(
             generation, info.st_ctime_ns, name, size, xxh3, info.st_mode & 0o777, whole=whole
         )
@@ -227,95 +231,103 @@ class FileMirror:
     def _commit(
         self, state: _MirrorState, index: MirrorIndex, copied: dict[str, os.stat_result | None]
     ) -> None:
-        """Make new versions visible, then remove this node's older ones."""
+        """Make new versions visible, then remove this node's older ones.
+
+        ``copied``: the status of each file with a new version, or None if it was deleted.
+        """
         files = files_folder(self._url)
         files.write(state.name, [index.dumps()])
-        replaced = [
+        replaced_objects = [
             old.data for path in copied if (old := state.index.versions.get(path)) and old.data
         ]
         state.index = index
         for path, info in copied.items():
-            _note(state, path, index.versions[path], info)
-        self._save(state)
-        for name in replaced:
+            _record_version(state, path, index.versions[path], info)
+        self._save_state(state)
+        for name in replaced_objects:
             files.child(DATA).remove(name)
 
     def _pull(self, state: _MirrorState, tick: TickCallback, tops: Collection[str]) -> None:
+        """Bring the files at or below ``tops`` to their newest versions in storage."""
         indexes = read_indexes(files_folder(self._url))
         latest = find_newest_versions(indexes)
         wanted = {
-            p: version
-            for p, version in latest.items()
-            if version != state.versions.get(p) and any(is_below(p, top) for top in tops)
+            path: version
+            for path, version in latest.items()
+            if version != state.versions.get(path) and any(is_below(path, top) for top in tops)
         }
-        cut = [path for path, version in wanted.items() if not version.whole]
-        if cut:
-            self._say(
+        maybe_incomplete = [path for path, version in wanted.items() if not version.whole]
+        if maybe_incomplete:
+            self._warn(
                 "these files may be incomplete, because ranks were killed while or just after "
-                f"they wrote them: {format_file_names(cut)}"
+                f"they wrote them: {format_file_names(maybe_incomplete)}"
             )
-        lost = {
-            p
-            for one in indexes
-            for p in one.unfinished
-            if p not in latest or latest[p].generation <= one.generation
+        never_uploaded = {
+            path
+            for index in indexes
+            for path in index.unfinished
+            if path not in latest or latest[path].generation <= index.generation
         }
-        if lost:
-            self._say(
+        if never_uploaded:
+            self._warn(
                 "these files are older or missing, because their node was lost while they were "
-                f"being written: {format_file_names(lost)}"
+                f"being written: {format_file_names(never_uploaded)}"
             )
+        deletions_first = sorted(
+            wanted, key=lambda path: bool(wanted[path].data or wanted[path].link)
+        )
         try:
-            # Deletions first.
-            for path in sorted(
-                wanted, key=lambda path: bool(wanted[path].data or wanted[path].link)
-            ):
+            for path in deletions_first:
                 tick()
-                _note(state, path, wanted[path], self._restore(path, wanted[path], tick))
+                info = self._apply_version(path, wanted[path], tick)
+                _record_version(state, path, wanted[path], info)
         finally:
-            self._save(state)
+            self._save_state(state)
 
-    def _restore(
+    def _apply_version(
         self, path: str, version: FileVersion, tick: TickCallback
     ) -> os.stat_result | None:
+        """Make the local ``path`` equal to ``version``. Return its new status; None if deleted."""
         folder, name = locate_file(self._root, path)
         if version.data is None and version.link is None:
-            if any(found == path for found, _ in walk_files(self._root, path)):
+            if any(existing == path for existing, _ in walk_files(self._root, path)):
                 folder.remove(name)
-                self._remove_empty(Path(path).parent)
+                self._remove_empty_folders(Path(path).parent)
             return None
         folder.make()  # refuses links on the way
-        self._receive(path, version, tick)
+        self._download(path, version, tick)
         tick()
-        old = folder.stat(name)
-        if old and stat.S_ISDIR(old.st_mode):
+        old_info = folder.stat(name)
+        if old_info and stat.S_ISDIR(old_info.st_mode):
             folder.child(name).remove_all()
         with self._root.entered() as source, folder.entered() as target:
             os.replace(INCOMING, name, src_dir_fd=source, dst_dir_fd=target)
         return folder.stat(name)
 
-    def _receive(self, path: str, version: FileVersion, tick: TickCallback) -> None:
+    def _download(self, path: str, version: FileVersion, tick: TickCallback) -> None:
+        """Create the file or link of ``version`` under the temporary name INCOMING."""
         self._root.remove(INCOMING)
         if version.link is not None:
             with self._root.entered() as home:
                 os.symlink(version.link, INCOMING, dir_fd=home)
             return
         chunks = files_folder(self._url).child(DATA).read(str(version.data))
-        if self._root.write(INCOMING, _tick_per_chunk(chunks, tick)) != (
-            version.bytes,
-            version.xxh3,
-        ):
+        size, xxh3 = self._root.write(INCOMING, _tick_per_chunk(chunks, tick))
+        if size != version.bytes or xxh3 != version.xxh3:
             raise StateError(
                 f"the copy of {path} in {self._url}/{FOLDER}/{DATA}/{version.data} does not match "
                 "its checksum"
             )
         with self._root.open(INCOMING) as file:
             os.chmod(file.fileno(), version.mode & 0o777 | 0o600)
-            # Scripts choose their newest checkpoint by it.
+            # Scripts choose their newest checkpoint by its mtime.
             os.utime(file.fileno(), ns=(version.written_ns, version.written_ns))
 
-    def _remove_empty(self, folder: Path) -> None:
-        """An empty folder of a deleted checkpoint would look like a checkpoint."""
+    def _remove_empty_folders(self, folder: Path) -> None:
+        """Remove ``folder`` and its parents as far as they are empty, but not the top one.
+
+        The empty folder of a deleted checkpoint would look like a checkpoint.
+        """
         with contextlib.suppress(OSError):
             while len(folder.parts) > 1:
                 with self._root.child(str(folder.parent)).entered() as parent:
@@ -324,54 +336,53 @@ class FileMirror:
 
     def _scan(self) -> tuple[dict[str, os.stat_result], list[str]]:
         """Return the files to mirror, and the folders that we cannot look into."""
-        found = {
+        entries = {
             path: info
             for top in TOPS
             for path, info in walk_files(self._root, top)
             if not is_transient(path)
         }
-        closed = [path for path, info in found.items() if stat.S_ISDIR(info.st_mode)]
-        if closed:
-            self._say(
+        # ``walk_files`` yields a folder only if it cannot list it.
+        unlisted_folders = [path for path, info in entries.items() if stat.S_ISDIR(info.st_mode)]
+        if unlisted_folders:
+            self._warn(
                 "these folders stay on their node, because they are mount points, "
-                f"unreadable or too deep: {format_file_names(closed)}"
+                f"unreadable or too deep: {format_file_names(unlisted_folders)}"
             )
-        odd = [path for path in found if not is_plain_path(path)]
-        if odd:
-            self._say(
+        badly_named = [path for path in entries if not is_plain_path(path)]
+        if badly_named:
+            self._warn(
                 "these files stay on their node, because their names have a backslash or invalid "
-                f"UTF-8: {format_file_names(map(repr, odd))}"
+                f"UTF-8: {format_file_names(map(repr, badly_named))}"
             )
-        files = {
-            path: info
-            for path, info in found.items()
-            if path not in odd
-            and (
-                stat.S_ISREG(info.st_mode)
-                or (stat.S_ISLNK(info.st_mode) and not is_below(path, INPUTS))
-            )
-        }
-        return files, closed
+        files = {}
+        for path, info in entries.items():
+            is_link_of_script = stat.S_ISLNK(info.st_mode) and not is_below(path, INPUTS)
+            if path not in badly_named and (stat.S_ISREG(info.st_mode) or is_link_of_script):
+                files[path] = info
+        return files, unlisted_folders
 
     @contextlib.contextmanager
-    def _locked(self) -> Iterator[_MirrorState]:
+    def _lock_state(self) -> Iterator[_MirrorState]:
+        """Lock out the other agents on this machine, and yield the mirror's saved state."""
         with self._root.open("mirror.lock", "ab") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             if self.is_new:  # all files so far come from the bundle
                 files, _ = self._scan()
-                self._save(
+                self._save_state(
                     _MirrorState(stamps={path: file_stamp(info) for path, info in files.items()})
                 )
             yield _STATE.validate_json(b"".join(self._root.read(STATE)))
 
-    def _save(self, state: _MirrorState) -> None:
+    def _save_state(self, state: _MirrorState) -> None:
         # The job's end may have removed the folder.
         self._root.write(STATE, [_STATE.dump_json(state)], make_folder=False)
 
 
-def _note(
+def _record_version(
     state: _MirrorState, path: str, version: FileVersion, info: os.stat_result | None
 ) -> None:
+    """Note that the local file with the status ``info`` equals ``version``. None: it is deleted."""
     state.versions[path] = version
     if info is None:
         state.stamps.pop(path, None)

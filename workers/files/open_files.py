@@ -25,6 +25,7 @@ class OpenFileLists:
         self._published = b""
 
     def publish(self, node: int, names: Iterable[str]) -> None:
+        """Store the names of the files that ``node`` is writing, if they have changed."""
         data = os.fsencode("\0".join(sorted(names)))
         if data == self._published:
             return
@@ -39,7 +40,6 @@ class OpenFileLists:
         names: set[str] = set()
         for file in self._folder.files():
             with contextlib.suppress(FileNotFoundError):
-                names |= among.intersection(
-                    os.fsdecode(read_small_file(self._folder, file.name)).split("\0")
-                )
+                open_on_node = os.fsdecode(read_small_file(self._folder, file.name)).split("\0")
+                names |= among.intersection(open_on_node)
         return names

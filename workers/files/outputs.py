@@ -51,7 +51,7 @@ class BadOutputError(Exception):
 class OutputListing:
     """What a node has of one output. Paths are as the script sees them."""
 
-    # By path: the real one in the job's folder, and its facts.
+    # For each path: the file's name in the job's folder after all links, and its status.
     files: dict[str, tuple[str, os.stat_result]] = field(default_factory=dict)
     left_out: list[str] = field(default_factory=list)
     has_links: bool = False
@@ -62,32 +62,33 @@ def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: TickCallba
 
     Raises BadOutputError, Fenced, StorageFull, and the errors of storage.
     """
-    found = list_outputs(spec, home)
-    for name, output in found.items():
+    listings = list_outputs(spec, home)
+    for name, output in listings.items():
         if not (output.files or output.has_links):
             raise BadOutputError(
                 f"outputs.{name}: {spec.outputs[name]} is missing, empty, or not a file. "
                 "Write it there, or correct the path"
             )
-    outputs = open_folder(spec.storage_url).child(FOLDER)
+    outputs_folder = open_folder(spec.storage_url).child(FOLDER)
     owner = FolderOwner(spec.job_id, spec.attempt, generation)
-    for name, output in found.items():
+    for name, output in listings.items():
         check_ownership(spec.storage_url, owner)
-        tick()  # if storage has stalled, a later try may have stored it all
-        outputs.remove(f"{name}.json")
+        # ``tick`` raises if this try was given up. A later one may have stored it all by now.
         tick()
-        outputs.child(name).remove_all()
+        outputs_folder.remove(f"{name}.json")
+        tick()
+        outputs_folder.child(name).remove_all()
         stored = []
-        for path, (source, info) in sorted(output.files.items()):
-            inside = path[len(spec.outputs[name]) + 1 :] or os.path.basename(path)
-            folder, base = locate_file(outputs.child(name), inside)
-            stored.append(
-                OutputFile(inside, *folder.write(base, ScriptFiles(home).read(source, info, tick)))
-            )
+        for path, (real_name, info) in sorted(output.files.items()):
+            # If the output is a single file, nothing follows its path, so we use its name.
+            path_in_output = path[len(spec.outputs[name]) + 1 :] or os.path.basename(path)
+            folder, base = locate_file(outputs_folder.child(name), path_in_output)
+            size, xxh3 = folder.write(base, ScriptFiles(home).read(real_name, info, tick))
+            stored.append(OutputFile(path_in_output, size, xxh3))
         tick()
         check_ownership(spec.storage_url, owner)
-        outputs.write(f"{name}.json", [_MANIFEST.dump_json({"files": stored})])
-    return [path for output in found.values() for path in output.left_out]
+        outputs_folder.write(f"{name}.json", [_MANIFEST.dump_json({"files": stored})])
+    return [path for output in listings.values() for path in output.left_out]
 
 
 def list_outputs(spec: GroupSpec, home: Path) -> dict[str, OutputListing]:
@@ -96,19 +97,23 @@ def list_outputs(spec: GroupSpec, home: Path) -> dict[str, OutputListing]:
 
 
 def _list_output(files: ScriptFiles, name: str, top: str) -> OutputListing:
+    """List the files of the output ``name`` at the path ``top``, following its links.
+
+    A problem behind a link only leaves that path out. Any other raises BadOutputError.
+    """
     output = OutputListing()
-    # A path, and the links that lead to it.
+    # The paths that we still have to list, each with the links that have led to it.
     pending: list[tuple[str, tuple[str, ...]]] = [(top, ())]
     files_left = MAX_FILES
     while pending:
         path, links = pending.pop()
         target = files.resolve(files.home / "work" / path)
-        is_linked = target != f"work/{path}" or bool(links)
-        output.has_links |= is_linked
+        if links or target != f"work/{path}":
+            output.has_links = True
         is_circular = any(is_below(link, str(target)) for link in links)
-        entries = (
-            {} if target is None or is_circular or files_left < 0 else dict(files.walk(target))
-        )
+        entries = {}
+        if target is not None and not is_circular and files_left >= 0:
+            entries = dict(files.walk(target))
         problem = _find_problem(path, entries, files_left)
         if problem and not links:
             raise BadOutputError(f"outputs.{name}: {problem}")
@@ -116,18 +121,19 @@ def _list_output(files: ScriptFiles, name: str, top: str) -> OutputListing:
         if problem or not entries:
             output.left_out.append(path)
             continue
-        for source, info in entries.items():
-            below = path + source.removeprefix(str(target))
+        for real_name, info in entries.items():
+            script_path = path + real_name.removeprefix(str(target))
             if stat.S_ISREG(info.st_mode):
-                output.files[below] = source, info
+                output.files[script_path] = real_name, info
             elif stat.S_ISLNK(info.st_mode):
-                pending.append((below, (*links, source)))
+                pending.append((script_path, (*links, real_name)))
             else:
-                output.left_out.append(below)
+                output.left_out.append(script_path)
     return output
 
 
 def _find_problem(top: str, entries: dict[str, os.stat_result], files_left: int) -> str | None:
+    """Return why the files that were found at ``top`` cannot be stored; None if they can."""
     if len(entries) > files_left:
         return (
             f"{top} has {len(entries)} files; the limit is {MAX_FILES}. Pack them into an archive"
@@ -154,16 +160,16 @@ def read_manifest(outputs: ReadableFolder, name: str) -> list[OutputFile]:
 
 def stream_manifest(outputs: ReadableFolder, name: str) -> Iterator[OutputFile]:
     """Do the same as ``read_manifest``, with one file in memory at a time."""
-    size = 0
+    bytes_read = 0
     try:
         for text in split_entries(outputs.read(f"{name}.json"), _OPENING, FLAT_OBJECT, _CLOSING):
             file = _FILE.validate_json(text)
-            size += len(text)
-            if size > MANIFEST_BYTES or not is_plain_path(file.path):
+            bytes_read += len(text)
+            if bytes_read > MANIFEST_BYTES or not is_plain_path(file.path):
                 raise ValueError("KeepStep did not write it")
             yield file
     except FileNotFoundError:
-        if size:  # removed meanwhile, so the list is incomplete
+        if bytes_read:  # removed meanwhile, so the list is incomplete
             raise
     except ValueError:
         raise StateError(f"{FOLDER}/{name}.json is damaged") from None

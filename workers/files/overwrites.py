@@ -59,10 +59,12 @@ def select_newest(files: Mapping[str, os.stat_result], free_bytes: int) -> list[
 
 
 class OverwriteGuard:
-    """Guards earlier files against one generation. All methods block, and raise OSError.
+    """Keeps copies of the job's earlier files, in case the ranks of one generation overwrite them.
 
-    ``is_routine``: whether the script would also have replaced that file without a restart. Its
-    copy is kept without an event.
+    All methods block, and raise OSError.
+
+    ``is_routine``: says whether the script would also have replaced a file without a restart. The
+    copy of such a file is kept without an event.
     """
 
     def __init__(
@@ -76,12 +78,12 @@ class OverwriteGuard:
         self._files = files
         self._generation = generation
         self._keep_gb = keep_gb
-        self._say = say
-        self._top = f"{HELD}/{generation}"
+        self._report = say
+        self._held_folder = f"{HELD}/{generation}"
         self._is_routine = is_routine
         self._began_ns = time.time_ns()
         self.has_copies = False
-        self.places: set[str] = set()  # outside the job's folder, and searched to their end
+        self.places: set[str] = set()  # the places outside the job's folder that we cover fully
 
     def hold(
         self,
@@ -89,24 +91,29 @@ class OverwriteGuard:
         tick: TickCallback,
         before_slow_copy: Callable[[], None] = lambda: None,
     ) -> None:
-        """Copy what the job has written in its own folders and in ``places``."""
-        self._take_over(tick)
+        """Copy what the job has written in its own folders and in ``places``.
+
+        Once the copies exceed QUICK_BYTES, ``before_slow_copy`` is called before each further one.
+        """
+        self._take_over_earlier_copies(tick)
         self.places = set(places)
-        written = dict(
-            found for top in (*SCRIPT_TOPS, *self.places) for found in self._list_written(top, tick)
-        )
+        written: dict[str, os.stat_result] = {}
+        for top in (*SCRIPT_TOPS, *self.places):
+            written.update(self._list_written(top, tick))
         held = self._list_held()
-        chosen = self._select(written, held)
+        chosen = self._select_files_to_hold(written, held)
         self.has_copies = bool(chosen or held)
-        # Ranks with a snapshot don't wait for a long search.
+        # Ranks with a snapshot don't wait for a long search, so they may have changed files by now.
         missed = {name for name in chosen if written[name].st_mtime_ns > self._began_ns}
         copied_bytes = 0
-        for name in (name for name in chosen if not _is_same(held.get(name), written[name])):
+        for name in chosen:
+            if _has_same_size_and_time(held.get(name), written[name]):
+                continue
             copied_bytes += written[name].st_size
             if copied_bytes > QUICK_BYTES:
                 before_slow_copy()
             try:
-                self._copy(name, written[name], held.get(name), tick)
+                self._hold_copy(name, written[name], held.get(name), tick)
             except (Changed, PermissionError):
                 missed.add(name)
         if missed:
@@ -114,19 +121,14 @@ class OverwriteGuard:
                 "these files have no copy from before the restart, "
                 f"because they changed first or are private: {format_file_names(missed)}"
             )
-            self._say(text, EventReason.RECORD_INCOMPLETE)
+            self._report(text, EventReason.RECORD_INCOMPLETE)
 
     def describe_reach(self) -> str:
-        places = ", ".join(
-            filter(
-                None,
-                (
-                    "its working directory",
-                    "KEEPSTEP_CHECKPOINT_DIR",
-                    format_file_names(self.places),
-                ),
-            )
-        )
+        """Return a sentence that tells the user which places are guarded."""
+        places = "its working directory, KEEPSTEP_CHECKPOINT_DIR"
+        outside_places = format_file_names(self.places)
+        if outside_places:
+            places += f", {outside_places}"
         remedy = "Save in one of these"
         if self._files.reaches_outside:
             remedy += (
@@ -139,44 +141,51 @@ class OverwriteGuard:
         )
 
     def keep_overwritten(self, tick: TickCallback, thorough: bool = False) -> None:
-        """Give the user the copies of files that have lost bytes.
+        """Move the copies of files that have lost bytes to ``kept/``, where the user finds them.
 
         Unless ``thorough``, compare only the end of a large copy.
         """
-        self._keep(
-            [
-                name
-                for name, copy in self._list_held().items()
-                if not self._has_survived(name, copy, tick, thorough)
-            ]
-        )
+        overwritten = [
+            name
+            for name, copy in self._list_held().items()
+            if not self._has_survived(name, copy, tick, thorough)
+        ]
+        self._move_to_kept(overwritten)
 
     def release(self, tick: TickCallback) -> None:
         """Remove the copies that were not needed. Call it when no restart follows."""
         self.keep_overwritten(tick, thorough=True)
         with contextlib.suppress(FileNotFoundError):
-            self._files.move(self._top, f"{self._top}.released")
-        self._files.remove(f"{self._top}.released")
+            self._files.move(self._held_folder, f"{self._held_folder}.released")
+        self._files.remove(f"{self._held_folder}.released")
         self.has_copies = False
 
-    def _take_over(self, tick: TickCallback) -> None:
+    def _take_over_earlier_copies(self, tick: TickCallback) -> None:
+        """Make the copies of an earlier generation ours, after keeping those that are needed.
+
+        We can rename only one folder to ours. The copies of other earlier generations are released.
+        """
         for name in self._files.root.child(HELD).folders():
-            if not name.isdecimal():
+            if not name.isdecimal():  # not a generation's, such as the rest of a ``release``
                 self._files.remove(f"{HELD}/{name}")
                 continue
-            earlier = OverwriteGuard(self._files, int(name), self._keep_gb, self._say)
+            earlier = OverwriteGuard(self._files, int(name), self._keep_gb, self._report)
             earlier.keep_overwritten(tick)
-            if self._files.stat(self._top) is None:
+            if self._files.stat(self._held_folder) is None:
                 with contextlib.suppress(FileNotFoundError):  # its agent has just released it
-                    self._files.move(earlier._top, self._top)
+                    self._files.move(earlier._held_folder, self._held_folder)
             elif int(name) < self._generation:
                 earlier.release(tick)
 
     def _list_written(self, top: str, tick: TickCallback) -> Iterator[tuple[str, os.stat_result]]:
+        """Yield the files below ``top`` that the job has written, with their status.
+
+        If there are too many to search, warn the user, or give up a place outside.
+        """
         is_from_job = self._files.make_written_test(top)
-        found = self._files.walk(top)
+        entries = self._files.walk(top)
         limit = MAX_SEARCHED_OUTSIDE if is_below(top, OUTSIDE) else MAX_SEARCHED
-        for name, info in islice(found, limit):
+        for name, info in islice(entries, limit):
             tick()
             is_written = (
                 stat.S_ISREG(info.st_mode)
@@ -186,7 +195,8 @@ class OverwriteGuard:
             )
             if is_written and not (is_below(top, OUTSIDE) and _is_foreign(name, top, info)):
                 yield name, info
-        if next(found, None) is None:
+        has_searched_all = next(entries, None) is None
+        if has_searched_all:
             return
         if is_below(top, OUTSIDE):
             self.places.discard(top)
@@ -195,44 +205,55 @@ class OverwriteGuard:
                 f"{format_file_name(top)} has over {limit} files, "
                 "so a restart may overwrite some without a copy. Move data to `inputs`"
             )
-            self._say(text, EventReason.RECORD_INCOMPLETE)
+            self._report(text, EventReason.RECORD_INCOMPLETE)
 
     def _list_held(self) -> dict[str, os.stat_result]:
+        """Return the status of each of our copies, by the name of its original."""
         return {
-            name.removeprefix(f"{self._top}/"): info
-            for name, info in self._files.walk(self._top)
+            name.removeprefix(f"{self._held_folder}/"): info
+            for name, info in self._files.walk(self._held_folder)
             if not is_transient(name)
         }
 
-    def _select(
+    def _select_files_to_hold(
         self, written: Mapping[str, os.stat_result], held: Mapping[str, os.stat_result]
     ) -> list[str]:
         """Choose the files to hold, and remove the copies that must make room for newer ones."""
-        allowed = int(self._keep_gb * GB) - sum(info.st_size for _, info in self._files.walk(KEPT))
-        available = self._files.measure_spare_bytes() + sum(info.st_size for info in held.values())
-        chosen = select_newest(written, min(allowed, available))
+        allowed_bytes = int(self._keep_gb * GB) - sum(
+            info.st_size for _, info in self._files.walk(KEPT)
+        )
+        available_bytes = self._files.measure_spare_bytes() + sum(
+            info.st_size for info in held.values()
+        )
+        chosen = select_newest(written, min(allowed_bytes, available_bytes))
         left_out = written.keys() - chosen
         for name in left_out:
-            if _is_same(held.get(name), written[name]):
-                self._files.remove(f"{self._top}/{name}")
+            if _has_same_size_and_time(held.get(name), written[name]):
+                self._files.remove(f"{self._held_folder}/{name}")
         if left_out:
             limits = f"Copies are limited to {MAX_FILES} files, {describe_limit(self._keep_gb)}"
             text = (
                 "these files are lost if the restarted script overwrites them: "
                 f"{format_file_names(left_out)}. {limits}. Download what you need"
             )
-            self._say(text, EventReason.RECORD_INCOMPLETE)
+            self._report(text, EventReason.RECORD_INCOMPLETE)
         return chosen
 
-    def _copy(
-        self, name: str, info: os.stat_result, earlier: os.stat_result | None, tick: TickCallback
+    def _hold_copy(
+        self,
+        name: str,
+        info: os.stat_result,
+        earlier_copy: os.stat_result | None,
+        tick: TickCallback,
     ) -> None:
-        if is_below(name, OUTSIDE) and not info.st_mode & (stat.S_IRGRP | stat.S_IROTH):
+        """Copy a file to ``held/``. If it has lost bytes of an earlier copy, keep that first."""
+        others_can_read = info.st_mode & (stat.S_IRGRP | stat.S_IROTH)
+        if is_below(name, OUTSIDE) and not others_can_read:
             # The whole project could download the copy.
             raise PermissionError(f"{format_file_name(name)} is private")
-        if earlier and not self._has_survived(name, earlier, tick, thorough=True):
-            self._keep([name])
-        with self._files.creating(f"{self._top}/{name}") as temporary:
+        if earlier_copy and not self._has_survived(name, earlier_copy, tick, thorough=True):
+            self._move_to_kept([name])
+        with self._files.creating(f"{self._held_folder}/{name}") as temporary:
             self._files.write(
                 temporary,
                 self._files.read(name, info, tick),
@@ -248,38 +269,41 @@ class OverwriteGuard:
         info = self._files.stat(name)
         if info is None or not stat.S_ISREG(info.st_mode) or info.st_size < copy.st_size:
             return False
-        if _is_same(copy, info):
+        if _has_same_size_and_time(copy, info):
             return True
         start = 0 if thorough else max(0, copy.st_size - TAIL_BYTES)
         with (
             contextlib.suppress(FileNotFoundError),
             self._files.open(name) as new,
-            self._files.open(f"{self._top}/{name}") as old,
+            self._files.open(f"{self._held_folder}/{name}") as old,
         ):
             old.seek(start)
             new.seek(start)
-            while (chunk := old.read(CHUNK)) and chunk == new.read(len(chunk)):
+            while chunk := old.read(CHUNK):
+                if chunk != new.read(len(chunk)):
+                    return False
                 tick()
-            return not chunk
+            return True
         return False
 
-    def _keep(self, names: Iterable[str]) -> None:
-        kept = []
+    def _move_to_kept(self, names: Iterable[str]) -> None:
+        """Move these files' copies to ``kept/``, and tell the user unless that is routine."""
+        worth_reporting = []
         for name in names:
             target = self._files.choose_kept_name(name, f"before-generation-{self._generation}")
             with contextlib.suppress(FileNotFoundError):  # another agent on this machine was faster
-                self._files.move(f"{self._top}/{name}", target)
+                self._files.move(f"{self._held_folder}/{name}", target)
                 if not self._is_routine(name):
-                    kept.append(target)
-        if kept:
+                    worth_reporting.append(target)
+        if worth_reporting:
             text = (
                 "the script replaced or deleted files from before its restart. "
-                f"`keepstep download` has the old ones: {format_file_names(kept)}"
+                f"`keepstep download` has the old ones: {format_file_names(worth_reporting)}"
             )
-            self._say(text, EventReason.FILES_KEPT)
+            self._report(text, EventReason.FILES_KEPT)
 
 
-def _is_same(copy: os.stat_result | None, info: os.stat_result) -> bool:
+def _has_same_size_and_time(copy: os.stat_result | None, info: os.stat_result) -> bool:
     return copy is not None and (copy.st_size, copy.st_mtime_ns) == (info.st_size, info.st_mtime_ns)
 
 

@@ -1,11 +1,10 @@
-"""Finds the checkpoint for ``restart.resume``, and keeps a backup of one that the script writes in
-place.
+"""Finds the checkpoint for ``restart.resume``, and backs up one that the script writes in place.
 
-A checkpoint is *settled* once we have seen that the script finished it. Until then, it is compared
-with the one before it. It is also *doubtful* if there is one before it, and its format does not
-prove it whole. If the script keeps failing on it, it becomes the *suspect*: it is moved aside for
-one start from the one before, and comes back unless that start makes progress. No checkpoint is
-ever deleted.
+A checkpoint is *torn* if its save did not finish. It is *settled* once we have seen that the script
+finished it. Until then, it is compared with the one before it. It is also *doubtful* if there is
+one before it, and its format does not prove it whole. If the script keeps failing on it, it becomes
+the *suspect*: it is moved aside for one start from the one before, and comes back unless that start
+makes progress. No checkpoint is ever deleted.
 """
 
 from __future__ import annotations
@@ -45,20 +44,22 @@ from workers.system.processes import inodes_being_written
 DELETED = f"{KEPT}/deleted"
 RECORD = "record.json"
 RECORD_BYTES = 32 << 20
-_OWN_FOLDER = "Give each job its own folder, or jobs resume from each other's checkpoints"
+_ADVICE_OWN_FOLDER = "Give each job its own folder, or jobs resume from each other's checkpoints"
 QUIET_S = 30.0  # without a change, before we move one that another job may be writing
 
 
 @dataclass(frozen=True)
 class _ResumeRecord:
-    when: str
+    """What we remember about the script's checkpoints. It is stored beside the backup."""
+
+    when: str  # the pattern for which this record holds
     backup: ScriptCheckpoint | None = None
-    settled: str | None = None  # a fingerprint
-    has_started: bool = False  # a retry needs its parent no more
-    # Fingerprints of the torn ones outside that were there before the job.
+    settled: str | None = None  # the fingerprint of the last settled checkpoint
+    has_started: bool = False  # if so, a retry no longer inherits from its parent
+    # Fingerprints of the torn checkpoints outside the job's folder that are older than the job.
     foreign: tuple[str, ...] = ()
     suspect: ScriptCheckpoint | None = None
-    logs: tuple[str, ...] = ()
+    logs: tuple[str, ...] = ()  # files in a checkpoint's folder that are not part of a save
 
 
 _RECORD = TypeAdapter(_ResumeRecord)
@@ -70,7 +71,7 @@ class ResumeChoice:
 
     checkpoint: ScriptCheckpoint | None = None
     fallback: ScriptCheckpoint | None = None  # the one before, if ``checkpoint`` is doubtful
-    # The newer ones, each with the reason.
+    # The newer checkpoints that we passed over, each with the reason.
     torn: list[tuple[ScriptCheckpoint, str]] = field(default_factory=list)
 
     @property
@@ -79,13 +80,16 @@ class ResumeChoice:
 
 
 class ScriptCheckpoints:
-    """The matches of the pattern ``when`` in one job. All methods block, and raise OSError."""
+    """The checkpoints that one job's script has saved: all that matches the pattern ``when``.
+
+    ``say`` records an event for the user. All methods block, and raise OSError.
+    """
 
     def __init__(self, files: ScriptFiles, when: str, say: EventCallback) -> None:
         self.files = files
         self.when = when
         self.say = say
-        self._base = files.home / ("saved" if when.startswith(SAVED_PREFIX) else "work")
+        self._pattern_base = files.home / ("saved" if when.startswith(SAVED_PREFIX) else "work")
         self.record = _ResumeRecord(when)
         with contextlib.suppress(FileNotFoundError, ValueError, StateError):
             stored = _RECORD.validate_json(
@@ -95,70 +99,72 @@ class ScriptCheckpoints:
                 self.record = stored
 
     def save(self, record: _ResumeRecord) -> None:
+        """Make ``record`` the current one, and store it if it has changed."""
         if record != self.record:
             self.files.root.child(BACKUP).write(RECORD, [_RECORD.dump_json(record)])
             self.record = record
 
     def format_path(self, checkpoint: ScriptCheckpoint) -> str:
-        """Return the value of ``{newest}``."""
-        # A link that leads to a torn one by now.
-        if self.files.resolve(self._base / checkpoint.path) != checkpoint.name:
+        """Return the path of a checkpoint that replaces ``{newest}`` in the script's arguments."""
+        matched_path = self._pattern_base / checkpoint.path
+        if self.files.resolve(matched_path) != checkpoint.name:
+            # The match is a link that leads to a torn checkpoint by now.
             return str(self.files.home / format_file_name(checkpoint.name))
-        return (
-            str(self._base / checkpoint.path)
-            if self.when.startswith(SAVED_PREFIX)
-            else checkpoint.path
-        )
+        if self.when.startswith(SAVED_PREFIX):
+            return str(matched_path)
+        return checkpoint.path
 
     def list_all(self, tick: TickCallback) -> list[ScriptCheckpoint]:
         """Return the matches and the backup, the newest first."""
-        matches = {one.name: one for one in self._list_matches(tick)}
-        found = list(matches.values())
+        matches = {match.name: match for match in self._list_matches(tick)}
+        checkpoints = list(matches.values())
         backup = self.record.backup.split_logs(self.record.logs) if self.record.backup else None
-        if (
-            backup
-            and self._has_backup(backup)
-            and not (backup.name in matches and matches[backup.name].files == backup.files)
-        ):
-            found.append(backup)
-        return sort_newest_first(found)
+        if backup and self._is_backup_complete(backup):
+            equals_original = backup.name in matches and matches[backup.name].files == backup.files
+            if not equals_original:
+                checkpoints.append(backup)
+        return sort_newest_first(checkpoints)
 
     def _list_matches(self, tick: TickCallback) -> Iterator[ScriptCheckpoint]:
+        """Yield each file or folder that matches the pattern, and that we can reach."""
         pattern = Path(self.when.removeprefix(SAVED_PREFIX))
         is_written = self.files.make_written_test()
-        for match in (self._base / pattern.anchor).glob(str(pattern).lstrip("/")):
+        # The anchor is "/" for an absolute pattern, which then replaces the base.
+        for match in (self._pattern_base / pattern.anchor).glob(str(pattern).lstrip("/")):
             tick()
-            path = str(match if pattern.anchor else match.relative_to(self._base))
+            path = str(match if pattern.anchor else match.relative_to(self._pattern_base))
             name = self.files.resolve(match)
+            # As in a shell, a wildcard must not match a name that begins with a dot.
             is_hidden = f"/{path}".count("/.") > f"/{pattern}".count("/.")
-            if (
-                name is None
-                or name in SCRIPT_TOPS
-                or is_hidden
-                or (top := self.files.stat(name)) is None
-            ):
+            if name is None or name in SCRIPT_TOPS or is_hidden:
                 continue
-            found = {
+            match_info = self.files.stat(name)
+            if match_info is None:
+                continue
+            file_infos = {
                 file: info
                 for file, info in islice(self.files.walk(name), MAX_SEARCHED)
                 if stat.S_ISREG(info.st_mode)
             }
             files = {
                 file.removeprefix(name): (info.st_size, info.st_mtime_ns)
-                for file, info in found.items()
+                for file, info in file_infos.items()
             }
-            times = [
+            # Files that came with the job's code have no time. An empty folder uses its own.
+            write_times_ns = [
                 info.st_mtime_ns
-                for info in found.values() or [top]
+                for info in file_infos.values() or [match_info]
                 if is_written(info) or is_below(name, OUTSIDE)
             ]
-            yield ScriptCheckpoint(path, name, name, files, max(times, default=0)).split_logs(
-                self.record.logs
+            checkpoint = ScriptCheckpoint(
+                path, name, stored_at=name, files=files, written_ns=max(write_times_ns, default=0)
             )
+            yield checkpoint.split_logs(self.record.logs)
 
-    def _has_backup(self, backup: ScriptCheckpoint) -> bool:
-        """The job can write the record, and a lost node may have stored only a part of
-        the files.
+    def _is_backup_complete(self, backup: ScriptCheckpoint) -> bool:
+        """Return whether the recorded backup has safe paths, and all its files are there.
+
+        The job can write the record, and a lost node may have stored only a part of the files.
         """
         if not (
             is_plain_path(backup.stored_at)
@@ -175,52 +181,62 @@ class ScriptCheckpoints:
     def inspect(
         self, checkpoint: ScriptCheckpoint, tick: TickCallback
     ) -> tuple[str | None, list[str]]:
-        """Return why it is certainly torn, and the files whose format cannot tell."""
+        """Check the format of each file in a checkpoint.
+
+        Return why it is certainly torn, or None. Also return the files whose format cannot tell.
+        """
         unverified = []
         for file in checkpoint.files:
             tick()
             with self.files.open(checkpoint.stored_at + file) as opened:
-                whole = is_complete_file(opened, checkpoint.name + file)
-            if whole is None:
+                is_whole = is_complete_file(opened, checkpoint.name + file)
+            if is_whole is None:
                 unverified.append(file)
-            elif not whole:
+            elif not is_whole:
                 return f"{file.lstrip('/') or 'it'} is cut short", []
-        return None if checkpoint.bytes else "it is empty", unverified
+        problem = None if checkpoint.bytes else "it is empty"
+        return problem, unverified
 
     def choose(self, rejected: str | None, tick: TickCallback) -> ResumeChoice:
         """Find the newest whole checkpoint, and change nothing.
 
         ``rejected``: the fingerprint of one on which the script has failed.
         """
-        found = self.list_all(tick)
+        newest_first = self.list_all(tick)
         torn: list[tuple[ScriptCheckpoint, str]] = []
-        newest, unverified = self._find_intact(found, torn, tick)
+        newest, unverified = self._find_intact(newest_first, torn, tick)
         if newest is None:
-            may_hold_several = (
-                found and found[0].is_folder and found[0].bytes and not glob.has_magic(self.when)
-            )
-            return ResumeChoice(found[0]) if may_hold_several else ResumeChoice(torn=torn)
-        was_last_written = all(one.name == newest.name for one, _ in torn)
-        is_settled = newest.fingerprint == self.record.settled or not newest.written_ns
-        if is_settled or not was_last_written or not (newest.is_folder or unverified):
+            # A folder with a fixed name may hold several checkpoints, of which only one is torn.
+            if newest_first and not glob.has_magic(self.when):
+                match = newest_first[0]
+                if match.is_folder and match.bytes:
+                    return ResumeChoice(match)
+            return ResumeChoice(torn=torn)
+
+        is_from_code = not newest.written_ns
+        is_settled = newest.fingerprint == self.record.settled or is_from_code
+        script_has_moved_on = any(later.name != newest.name for later, _ in torn)
+        format_proves_whole = not newest.is_folder and not unverified
+        if is_settled or script_has_moved_on or format_proves_whole:
             return ResumeChoice(newest, torn=torn)
-        older = found[len(torn) + 1 :]
-        between: list[tuple[ScriptCheckpoint, str]] = []
-        fallback, _ = self._find_intact(
-            [one for one in older if not one.is_part_of(newest)], between, tick
-        )
+
+        # Its save may have been interrupted, so compare it with the one before.
+        older = newest_first[len(torn) + 1 :]
+        from_earlier_saves = [other for other in older if not other.is_part_of(newest)]
+        torn_between: list[tuple[ScriptCheckpoint, str]] = []
+        fallback, _ = self._find_intact(from_earlier_saves, torn_between, tick)
         suspicion = (
             "the script failed on it twice"
             if newest.fingerprint == rejected
             else find_gap(newest, older, unverified)
         )
         if suspicion and fallback:  # a suspicion alone never makes a job start over
-            return ResumeChoice(fallback, torn=[*torn, (newest, suspicion), *between])
+            return ResumeChoice(fallback, torn=[*torn, (newest, suspicion), *torn_between])
         return ResumeChoice(newest, fallback, torn)
 
     def _find_intact(
         self,
-        found: Sequence[ScriptCheckpoint],
+        checkpoints: Sequence[ScriptCheckpoint],
         torn: list[tuple[ScriptCheckpoint, str]],
         tick: TickCallback,
     ) -> tuple[ScriptCheckpoint | None, list[str]]:
@@ -228,85 +244,96 @@ class ScriptCheckpoints:
 
         Add those before it to ``torn``.
         """
-        for one in found:
-            problem, unverified = self.inspect(one, tick)
+        for checkpoint in checkpoints:
+            problem, unverified = self.inspect(checkpoint, tick)
             if problem is None:
-                return one, unverified
-            torn.append((one, problem))
+                return checkpoint, unverified
+            torn.append((checkpoint, problem))
         return None, []
 
     def prepare(self, generation: int, rejected: str | None, tick: TickCallback) -> ResumeChoice:
-        """Make the newest whole checkpoint the newest match, because a script may look for it by
-        itself.
+        """Choose the checkpoint to resume from, and make it the newest match.
+
+        A script may look for its newest checkpoint by itself. So we move torn ones aside, and put
+        the backup back if we have chosen that. ``rejected``: see ``choose``.
         """
-        self.return_suspect(tick)  # its agent may have died
-        before = list(self._list_matches(tick))
+        self.return_suspect(tick)  # the agent that moved it aside may have died
+        matches_before = list(self._list_matches(tick))
         choice = self.choose(rejected, tick)
         chosen = choice.checkpoint
         if generation == 0:  # this job has written nothing outside, so it must move nothing there
-            self.save(
-                replace(
-                    self.record,
-                    foreign=tuple(
-                        torn.fingerprint for torn, _ in choice.torn if is_below(torn.name, OUTSIDE)
-                    ),
-                )
+            foreign = tuple(
+                torn.fingerprint for torn, _ in choice.torn if is_below(torn.name, OUTSIDE)
             )
+            self.save(replace(self.record, foreign=foreign))
             if chosen and is_below(chosen.name, OUTSIDE):
                 choice.fallback = None
         for torn, problem in choice.torn:
-            if torn.stored_at == torn.name:
-                outcome = self._clear_away(torn, torn.fingerprint == rejected, tick)
+            if torn.stored_at == torn.name:  # otherwise it is our backup
+                is_suspect = torn.fingerprint == rejected
+                outcome = self._clear_away(torn, is_suspect, tick)
                 self.say(
                     f"the script's checkpoint {torn.path} is not used, because {problem}{outcome}",
                     EventReason.STATE_UNUSABLE,
                 )
         if chosen and chosen.stored_at != chosen.name:
-            if any(
-                one.name == chosen.name and one not in before for one in self._list_matches(tick)
-            ):
-                raise Changed(f"another process has just changed {chosen.path}. {_OWN_FOLDER}")
-            self._install(self.files, chosen, chosen.name, tick)
-            self.say(
-                f"KeepStep put back its last whole copy of {chosen.path}", EventReason.RESTORING
-            )
+            self._put_backup_back(chosen, matches_before, tick)
         backup = self.record.backup
-        if (
-            backup
-            and chosen
-            and chosen.name != backup.name
-            and any(backup.is_part_of(torn) for torn, _ in choice.torn)
-        ):
-            self.replace_backup(None)
+        if backup and chosen and chosen.name != backup.name:
+            is_backup_of_torn_save = any(backup.is_part_of(torn) for torn, _ in choice.torn)
+            if is_backup_of_torn_save:
+                self.replace_backup(None)
         settled = chosen.fingerprint if chosen and not choice.is_doubtful else self.record.settled
         self.save(replace(self.record, settled=settled, has_started=True))
         return choice
 
+    def _put_backup_back(
+        self,
+        backup: ScriptCheckpoint,
+        matches_before: Sequence[ScriptCheckpoint],
+        tick: TickCallback,
+    ) -> None:
+        """Copy the backup to where the script looks for it.
+
+        Raises Changed if another process has written there since we listed ``matches_before``.
+        """
+        if any(
+            match.name == backup.name and match not in matches_before
+            for match in self._list_matches(tick)
+        ):
+            raise Changed(f"another process has just changed {backup.path}. {_ADVICE_OWN_FOLDER}")
+        self._install(self.files, backup, backup.name, tick)
+        self.say(f"KeepStep put back its last whole copy of {backup.path}", EventReason.RESTORING)
+
     def _clear_away(self, torn: ScriptCheckpoint, is_suspect: bool, tick: TickCallback) -> str:
-        """Move it aside if it is this job's. Return the end of the message."""
+        """Move a torn checkpoint aside if this job wrote it.
+
+        Return a sentence for the user that says what became of it, or "" if it is not ours to move.
+        """
         if not torn.written_ns or torn.fingerprint in self.record.foreign:
             return ""
         if self._has_other_writer(torn, tick):
-            return f". It stays, because another process is writing it. {_OWN_FOLDER}"
+            return f". It stays, because another process is writing it. {_ADVICE_OWN_FOLDER}"
         target = self._set_aside(torn.name, "torn")
         if is_suspect:
             self.save(replace(self.record, suspect=replace(torn, stored_at=target)))
         return f". KeepStep moved it to {format_file_name(target)}"
 
     def _has_other_writer(self, match: ScriptCheckpoint, tick: TickCallback) -> bool:
-        """Call it while no rank runs.
+        """Return whether another job is writing a checkpoint outside this job's folder.
 
-        A writer on another machine shows only by its changes, so this may take ``QUIET_S``.
+        Call it while no rank runs. A writer on another machine shows only by its changes, so this
+        may take ``QUIET_S``.
         """
         if not is_below(match.name, OUTSIDE):
             return False
-        deadline = time.monotonic() + QUIET_S - max(0.0, time.time() - match.written_ns / 1e9)
-        while match in self._list_matches(tick):
-            busy = inodes_being_written(
-                [int(pid) for pid in os.listdir("/proc") if pid.isdecimal()]
-            )
-            if any(path.is_relative_to(format_file_name(match.name)) for path in busy.values()):
-                break
+        unchanged_s = max(0.0, time.time() - match.written_ns / 1e9)
+        deadline = time.monotonic() + QUIET_S - unchanged_s
+        while match in self._list_matches(tick):  # as long as it does not change
+            all_pids = [int(pid) for pid in os.listdir("/proc") if pid.isdecimal()]
+            open_paths = inodes_being_written(all_pids).values()
+            if any(path.is_relative_to(format_file_name(match.name)) for path in open_paths):
+                return True
             if time.monotonic() >= deadline:
                 return False
             self.say(
@@ -323,16 +350,14 @@ class ScriptCheckpoints:
         if suspect is None:
             return
         matches = list(self._list_matches(tick))
-        names = (suspect.name, suspect.stored_at)  # the job can write the record
-        is_valid = all(
+        has_saved_since = any(match.written_ns > suspect.written_ns for match in matches)
+        names = (suspect.name, suspect.stored_at)  # we check them: the job can write the record
+        has_safe_names = all(
             is_plain_path(name) and name.partition("/")[0] in (*SCRIPT_TOPS, KEPT, OUTSIDE)
             for name in names
         )
-        if (
-            is_valid
-            and self.files.stat(suspect.stored_at)
-            and all(one.written_ns <= suspect.written_ns for one in matches)
-        ):
+        still_exists = has_safe_names and self.files.stat(suspect.stored_at)
+        if still_exists and not has_saved_since:
             if self.files.stat(suspect.name):
                 self._set_aside(suspect.name, "replaced")
             self.files.move(suspect.stored_at, suspect.name)
@@ -343,7 +368,7 @@ class ScriptCheckpoints:
             self.say(
                 f"{text}. If it fails on both, check restart.resume.args", EventReason.RESTORING
             )
-        elif is_valid and self.files.stat(suspect.stored_at):
+        elif still_exists:
             text = (
                 f"{suspect.path} may be whole, but it stays at "
                 f"{format_file_name(suspect.stored_at)}, because the script has saved since"
@@ -356,13 +381,12 @@ class ScriptCheckpoints:
 
         That job's files stay as they are.
         """
-        choice = parent.choose(None, tick)
+        choice = parent.choose(rejected=None, tick=tick)
         chosen = choice.checkpoint
-        if (
-            chosen is None
-            or not chosen.written_ns
-            or (name := self.files.resolve(self._base / chosen.path)) is None
-        ):
+        if chosen is None or not chosen.written_ns:  # without a time, it came with the code
+            return None
+        name = self.files.resolve(self._pattern_base / chosen.path)
+        if name is None:
             return None
         if is_below(name, OUTSIDE) and chosen.stored_at == name:  # both jobs use this very file
             return None
@@ -374,24 +398,21 @@ class ScriptCheckpoints:
         self._install(parent.files, chosen, name, tick)
         if choice.fallback:
             self.back_up(parent.files, choice.fallback, tick)
-        self.save(
-            replace(
-                self.record,
-                settled=None if choice.is_doubtful else replace(chosen, name=name).fingerprint,
-            )
-        )
+        settled = None if choice.is_doubtful else replace(chosen, name=name).fingerprint
+        self.save(replace(self.record, settled=settled))
         return chosen
 
     def _install(
         self, source: ScriptFiles, checkpoint: ScriptCheckpoint, name: str, tick: TickCallback
     ) -> None:
+        """Copy a checkpoint from ``source`` to ``name``. What is there already is moved aside."""
         if any(
-            one.name == name and self._has_other_writer(one, tick)
-            for one in self._list_matches(tick)
+            match.name == name and self._has_other_writer(match, tick)
+            for match in self._list_matches(tick)
         ):
-            raise Changed(f"another process is writing {checkpoint.path}. {_OWN_FOLDER}")
+            raise Changed(f"another process is writing {checkpoint.path}. {_ADVICE_OWN_FOLDER}")
         with self.files.creating(name) as temporary:
-            self._copy(source, checkpoint, temporary, tick)
+            self._copy_files(source, checkpoint, temporary, tick)
             if self.files.stat(name):
                 where = format_file_name(self._set_aside(name, "replaced"))
                 self.say(
@@ -403,21 +424,25 @@ class ScriptCheckpoints:
     def back_up(
         self, source: ScriptFiles, checkpoint: ScriptCheckpoint, tick: TickCallback
     ) -> None:
+        """Copy a checkpoint from ``source``, and let the copy replace the earlier backup."""
         folder = f"{BACKUP}/{uuid.uuid4().hex}"
         with self.files.creating(folder) as temporary:
-            self._copy(source, checkpoint, f"{temporary}/copy", tick)
+            self._copy_files(source, checkpoint, f"{temporary}/copy", tick)
             tick()
         self.replace_backup(replace(checkpoint, stored_at=f"{folder}/copy"))
 
-    def _copy(
+    def _copy_files(
         self, source: ScriptFiles, checkpoint: ScriptCheckpoint, target: str, tick: TickCallback
     ) -> None:
-        """Raises Changed too."""
+        """Copy a checkpoint's files and logs to ``target``, with their times.
+
+        Raises Changed if the script has changed one since it was listed. A log may have grown.
+        """
+        is_original = checkpoint.stored_at == checkpoint.name  # and not a backup
         for file, (size, written_ns) in checkpoint.files.items():
             info = source.stat(checkpoint.stored_at + file)
             if info is None or (
-                checkpoint.stored_at == checkpoint.name
-                and (info.st_size, info.st_mtime_ns) != (size, written_ns)
+                is_original and (info.st_size, info.st_mtime_ns) != (size, written_ns)
             ):
                 raise Changed(f"{checkpoint.path} changed while it was copied")
             self.files.write(
@@ -431,7 +456,8 @@ class ScriptCheckpoints:
             )
 
     def _set_aside(self, name: str, label: str) -> str:
-        if is_below(name, OUTSIDE):  # it may be on another disk
+        """Move a checkpoint to a new folder with ``label`` in its name. Return its new name."""
+        if is_below(name, OUTSIDE):  # keep it nearby, because ``kept/`` may be on another disk
             above, _, base = name.rpartition("/")
             target = f"{above}/.{label}-{uuid.uuid4().hex[:8]}/{base}"
         else:
@@ -454,6 +480,7 @@ class ScriptCheckpoints:
         self.say(text, EventReason.FILES_KEPT)
 
     def replace_backup(self, backup: ScriptCheckpoint | None) -> None:
+        """Record ``backup`` as the only one, and remove all others. None removes all."""
         self.save(replace(self.record, backup=backup))
         for folder in self.files.root.child(BACKUP).folders():
             if not (backup and is_below(backup.stored_at, f"{BACKUP}/{folder}")):

@@ -12,7 +12,6 @@ import shutil
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from io import FileIO
-from itertools import count
 from pathlib import Path
 
 from workers.files.tree import (
@@ -37,6 +36,7 @@ STARTED = f"{BACKUP}/started"
 OLDEST_CODE = ".oldest-code"
 DISK_SHARE = 0.25  # of the free space, so that our copies never fill the disk
 GB = 1 << 30
+MAX_SHOWN_NAMES = 5
 
 
 class ScriptFiles:
@@ -54,17 +54,22 @@ class ScriptFiles:
         self.reaches_outside = reaches_outside
 
     def resolve(self, path: Path) -> str | None:
-        """Return the name of what ``path`` leads to; None if that is out of reach, or ours."""
+        """Return the name of what ``path`` leads to after all links.
+
+        Return None if that is out of our reach, or one of KeepStep's own files.
+        """
         real = Path(os.path.realpath(path))
         home = Path(os.path.realpath(self.home))
         if real.is_relative_to(home):
             name = str(real.relative_to(home))
             return name if name.partition("/")[0] in SCRIPT_TOPS else None
-        return (
-            f"{OUTSIDE}{real}" if self.reaches_outside and not home.is_relative_to(real) else None
-        )
+        contains_job_folder = home.is_relative_to(real)
+        if self.reaches_outside and not contains_job_folder:
+            return f"{OUTSIDE}{real}"
+        return None
 
-    def _split(self, name: str) -> tuple[LocalFolder, str]:
+    def _split_root(self, name: str) -> tuple[LocalFolder, str]:
+        """Return the folder at which ``name`` starts, and the path from there."""
         if not is_below(name, OUTSIDE):
             return self.root, name
         if not self.reaches_outside:
@@ -73,24 +78,24 @@ class ScriptFiles:
 
     def walk(self, top: str) -> Iterator[tuple[str, os.stat_result]]:
         """Yield all but folders at or below ``top``, like ``tree.walk_files``."""
-        root, path = self._split(top)
-        for found, info in walk_files(root, path):
-            yield top + found.removeprefix(path), info
+        root, path = self._split_root(top)
+        for relative_path, info in walk_files(root, path):
+            yield top + relative_path.removeprefix(path), info
 
     def stat(self, name: str) -> os.stat_result | None:
         """Return the file's status; None if it is missing or behind a link."""
         with contextlib.suppress(Untrusted):
-            folder, base = locate_file(*self._split(name))
+            folder, base = locate_file(*self._split_root(name))
             return folder.stat(base)
         return None
 
     def open(self, name: str) -> FileIO:
-        folder, base = locate_file(*self._split(name))
+        folder, base = locate_file(*self._split_root(name))
         return folder.open(base)
 
     def read(self, name: str, listed: os.stat_result, tick: TickCallback) -> Iterator[bytes]:
         """Yield a file in chunks. Raises Changed if it differs from when it was ``listed``."""
-        return read_unchanged(*self._split(name), listed, tick)
+        return read_unchanged(*self._split_root(name), listed, tick)
 
     def read_prefix(self, name: str, size: int, tick: TickCallback) -> Iterator[bytes]:
         """Yield the first ``size`` bytes of a file that may grow. Raises Changed too."""
@@ -106,7 +111,7 @@ class ScriptFiles:
         self, name: str, chunks: Iterable[bytes], written_ns: int, durable: bool = True
     ) -> None:
         """Write a file with the given time. The name should be a temporary one."""
-        folder, base = locate_file(*self._split(name))
+        folder, base = locate_file(*self._split_root(name))
         folder.make()
         with folder.open(base, "xb") as raw, open(raw.fileno(), "wb", closefd=False) as file:
             file.writelines(chunks)
@@ -127,49 +132,58 @@ class ScriptFiles:
             raise
 
     def move(self, name: str, new_name: str) -> None:
-        source, base = locate_file(*self._split(name))
-        target, new_base = locate_file(*self._split(new_name))
+        source, base = locate_file(*self._split_root(name))
+        target, new_base = locate_file(*self._split_root(new_name))
         target.make()
         with source.entered() as old, target.entered() as new:
             os.replace(base, new_base, src_dir_fd=old, dst_dir_fd=new)
 
     def remove(self, name: str) -> None:
-        root, path = self._split(name)
+        root, path = self._split_root(name)
         root.child(path).remove_all()
 
     def choose_kept_name(self, name: str, label: str) -> str:
         """Return a free name in ``kept/``, so that a later copy never replaces an earlier one."""
-        names = (
-            f"{KEPT}/{label}{f'-{number}' if number > 1 else ''}/{name}" for number in count(1)
-        )
-        return next(one for one in names if self.stat(one) is None)
+        kept_name = f"{KEPT}/{label}/{name}"
+        number = 1
+        while self.stat(kept_name) is not None:
+            number += 1
+            kept_name = f"{KEPT}/{label}-{number}/{name}"
+        return kept_name
 
     def read_start_ns(self, top: str = "work") -> int:
-        """Return the time of the file system before which the job wrote nothing below ``top``."""
+        """Return the time before which the job wrote nothing below ``top``; 0 if it is unknown.
+
+        It is the mtime of a marker file, so it comes from the clock of the file system.
+        """
         marks = (UNPACKED, STARTED) if is_below(top, OUTSIDE) else (UNPACKED,)
         return min((info.st_mtime_ns for info in map(self.stat, marks) if info), default=0)
 
     def make_written_test(self, top: str = "work") -> Callable[[os.stat_result], bool]:
         """Return a function that says whether the job has written a file below ``top``.
 
-        In a copy of the storage, all ctimes are new. An old mtime alone proves nothing: a retry
-        inherits checkpoints with theirs.
+        Such a file has changed since the job's start. In a copy of the storage, all ctimes are new,
+        so we also rule out the mtimes of the job's code. An old mtime alone proves nothing, because
+        a retry inherits checkpoints with theirs.
         """
-        start_ns, oldest = self.read_start_ns(top), self.stat(OLDEST_CODE)
-        code_times = range(oldest.st_mtime_ns, start_ns + 1) if oldest else range(0)
+        start_ns = self.read_start_ns(top)
+        oldest_code = self.stat(OLDEST_CODE)  # only a copy has this marker
+        code_times = range(oldest_code.st_mtime_ns, start_ns + 1) if oldest_code else range(0)
         return lambda info: info.st_ctime_ns > start_ns and info.st_mtime_ns not in code_times
 
     def mark_code_in(self, copy: ScriptFiles) -> None:
-        """Let a copy of this folder, which has kept the mtimes, tell the job's code from what the
-        job wrote.
+        """Record in a copy of this folder how old the job's code is.
+
+        The copy has kept the mtimes, and can then tell the code from what the job wrote.
         """
         is_written = self.make_written_test()
-        times = [info.st_mtime_ns for _, info in self.walk("work") if not is_written(info)]
-        if times:
+        code_times_ns = [info.st_mtime_ns for _, info in self.walk("work") if not is_written(info)]
+        if code_times_ns:
             copy.remove(OLDEST_CODE)
-            copy.write(OLDEST_CODE, [], min(times), durable=False)
+            copy.write(OLDEST_CODE, [], min(code_times_ns), durable=False)
 
     def measure_spare_bytes(self) -> int:
+        """Return how much of the disk's free space our copies may take."""
         return int(shutil.disk_usage(self.home).free * DISK_SHARE)
 
 
@@ -184,8 +198,12 @@ def format_file_name(name: str) -> str:
 
 
 def format_file_names(names: Iterable[str]) -> str:
-    shown = sorted(map(format_file_name, names))
-    return ", ".join(shown[:5]) + (f" and {len(shown) - 5} more" if len(shown) > 5 else "")
+    """Return the first few names for a message, and how many more there are."""
+    sorted_names = sorted(map(format_file_name, names))
+    text = ", ".join(sorted_names[:MAX_SHOWN_NAMES])
+    if len(sorted_names) > MAX_SHOWN_NAMES:
+        text += f" and {len(sorted_names) - MAX_SHOWN_NAMES} more"
+    return text
 
 
 def describe_limit(keep_gb: float) -> str:

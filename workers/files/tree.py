@@ -21,13 +21,15 @@ TickCallback = Callable[[], None]  # called after each piece of work; it raises 
 
 
 def is_below(path: str, top: str) -> bool:
+    """Return whether ``path`` is ``top`` itself, or lies inside it."""
     return f"{path}/".startswith(f"{top}/")
 
 
 def locate_file(root: FolderT, path: str) -> tuple[FolderT, str]:
     """Return the folder that holds ``path``, and its name there."""
-    above, _, name = path.rpartition("/")
-    return root.child(above) if above else root, name  # type: ignore[return-value]
+    parent, _, name = path.rpartition("/")
+    folder = root.child(parent) if parent else root
+    return folder, name  # type: ignore[return-value]
 
 
 def walk_files(
@@ -56,8 +58,8 @@ def _walk_entry(
         yield path, info
         return
     try:
-        for name, below in root.child(path).entries(budget):
-            yield from _walk_entry(root, f"{path}/{name}", below, budget)
+        for name, entry_info in root.child(path).entries(budget):
+            yield from _walk_entry(root, f"{path}/{name}", entry_info, budget)
     except (Untrusted, NotADirectoryError, PermissionError):
         yield path, info
 

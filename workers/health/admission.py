@@ -1,7 +1,7 @@
 """Checks whether this machine can be a node.
 
-`keepstep join` and `keepstep doctor` share them; ``storage_proof`` has the one for storage. Each
-check returns what it found, or raises AdmissionError. None changes the machine, and none waits
+`keepstep join` and `keepstep doctor` share these checks. ``storage_proof`` has the one for storage.
+Each check returns what it found, or raises AdmissionError. None changes the machine, and none waits
 without a limit.
 """
 
@@ -58,16 +58,12 @@ class AdmissionError(Exception):
 def run_check(name: str, check: Callable[..., str], *arguments: Any) -> Finding:
     """Return the result of ``check(*arguments)``. A check that fails to run counts as a problem."""
     try:
-        return Finding(name, True, check(*arguments))
+        return Finding(name, ok=True, detail=check(*arguments))
     except AdmissionError as problem:
-        return Finding(name, False, str(problem), problem.remedy)
+        return Finding(name, ok=False, detail=str(problem), remedy=problem.remedy)
     except Exception as error:  # whatever a file system, a driver or a cluster raises
-        return Finding(
-            name,
-            False,
-            f"the check failed: {type(error).__name__}: {error}",
-            "fix that, and try again",
-        )
+        detail = f"the check failed: {type(error).__name__}: {error}"
+        return Finding(name, ok=False, detail=detail, remedy="fix that, and try again")
 
 
 def local_versions() -> dict[str, str]:
@@ -79,26 +75,28 @@ def local_versions() -> dict[str, str]:
     }
 
 
-def check_versions(servers: Mapping[str, str]) -> str:
+def check_versions(server_versions: Mapping[str, str]) -> str:
     """Compare with the server's ``local_versions``."""
-    own = local_versions()
-    differing = [name for name in own if own[name] != servers.get(name)]
+    our_versions = local_versions()
+    differing = [name for name in our_versions if our_versions[name] != server_versions.get(name)]
     if differing:
-        here = " and ".join(f"{name} {own[name]}" for name in differing)
-        there = " and ".join(f"{name} {servers.get(name, 'unknown')}" for name in differing)
+        here = " and ".join(f"{name} {our_versions[name]}" for name in differing)
+        there = " and ".join(f"{name} {server_versions.get(name, 'unknown')}" for name in differing)
         raise AdmissionError(
             f"this machine has {here}, but the server has {there}",
             f"install {there} on this machine",
         )
-    return ", ".join(f"{name} {number}" for name, number in own.items())
+    return ", ".join(f"{name} {number}" for name, number in our_versions.items())
 
 
 def min_clock_offset(sent_at: float, their_time: float, received_at: float) -> float:
-    """Return by how many seconds another clock is ahead at least; negative: behind.
+    """Return by how many seconds another clock is ahead at least. Negative means behind.
 
-    A slow answer never makes it larger.
+    The other side read ``their_time`` between our ``sent_at`` and ``received_at``. We assume the
+    moment that fits best, so a slow answer never makes the offset larger.
     """
-    return their_time - min(max(their_time, sent_at), received_at)
+    closest_own_time = min(max(their_time, sent_at), received_at)
+    return their_time - closest_own_time
 
 
 def check_clock(sent_at: float, their_time: float, received_at: float) -> str:
@@ -116,6 +114,7 @@ def check_clock(sent_at: float, their_time: float, received_at: float) -> str:
 
 
 def check_shared_memory() -> str:
+    """Check that KeepStep's folders are ours, and that /dev/shm is large and free enough."""
     for folder in (SHM, TMP):
         problem = ownership_problem(folder)
         if problem is not None:
@@ -145,9 +144,9 @@ def check_gpus(offered: int | None = None, sysfs: Path = Path("/sys")) -> str:
     ``offered``: how many the node offers to jobs; None: all that it has.
     """
     if offered == 0:
-        return "no GPU is offered" + (
-            ", although the machine has NVIDIA GPUs" if _count_nvidia_cards(sysfs) else ""
-        )
+        if _count_nvidia_cards(sysfs):
+            return "no GPU is offered, although the machine has NVIDIA GPUs"
+        return "no GPU is offered"
     vendor = detect_vendor()
     if vendor:
         return check_driver(vendor, offered)
@@ -157,21 +156,19 @@ def check_gpus(offered: int | None = None, sysfs: Path = Path("/sys")) -> str:
         raise AdmissionError(
             f"this machine has NVIDIA GPUs ({cards}), but their driver is not loaded", remedy
         )
-    return (
-        f"no driver of NVIDIA or AMD, so the offered GPUs ({offered}) are not checked"
-        if offered
-        else "no GPU"
-    )
+    if offered:
+        return f"no driver of NVIDIA or AMD, so the offered GPUs ({offered}) are not checked"
+    return "no GPU"
 
 
 def check_driver(vendor: GpuVendor, offered: int | None) -> str:
-    remedy = (
-        f"run `{'nvidia-smi' if vendor is NVIDIA else 'amd-smi list'}` as this user and fix what "
-        f"it reports, {WITHOUT_GPUS}"
-    )
+    """Check that the driver answers, and can use the ``offered`` number of GPUs; None: all."""
+    command = "nvidia-smi" if vendor is NVIDIA else "amd-smi list"
+    remedy = f"run `{command}` as this user and fix what it reports, {WITHOUT_GPUS}"
+    release_gpus = True
     try:
         with closing(ProbeProcess()) as child:
-            child.send(f"probes.{vendor.probe}.read_gpus", True)
+            child.send(f"probes.{vendor.probe}.read_gpus", release_gpus)
             reading = child.result(DRIVER_S)
     except (OSError, ChildCallError) as error:
         raise AdmissionError(f"the GPU driver does not answer ({error})", remedy) from None
@@ -183,6 +180,7 @@ def check_driver(vendor: GpuVendor, offered: int | None) -> str:
     working = len(gpus) - len(broken)
     if broken and working < (offered or len(gpus)):
         raise AdmissionError(f"the driver cannot use {', '.join(broken)}", remedy)
+    # With MIG, a machine can offer more devices than it has GPUs.
     if working < (offered or 0) and not any(gpu.get("mig") for gpu in gpus.values()):
         raise AdmissionError(
             f"this machine offers {offered} GPUs, but the driver finds {working}",
@@ -196,22 +194,22 @@ def _count_nvidia_cards(sysfs: Path) -> int:
     for device in sysfs.glob("bus/pci/devices/*"):
         with suppress(OSError):
             is_gpu = (device / "class").read_text().startswith(DISPLAY_PCI_CLASS)
-            cards += is_gpu and (device / "vendor").read_text().strip() == NVIDIA_PCI_ID
+            if is_gpu and (device / "vendor").read_text().strip() == NVIDIA_PCI_ID:
+                cards += 1
     return cards
 
 
 @contextmanager
 def listen_on_test_ports(address: str) -> Iterator[list[int]]:
-    """Listen at two ports, for ``check_ports`` on other machines: one as ranks choose it, and one
-    as Ray and agents do.
+    """Listen at two ports and yield them, for ``check_ports`` on other machines.
 
-    Raises AdmissionError.
+    One is chosen as ranks choose theirs, and the other as Ray and agents do. Raises AdmissionError.
     """
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
         block = PortBlock(address)
         block.free()
-        first, second = (
+        like_rank, like_agent = (
             socket.create_server((address, port), family=family, backlog=socket.SOMAXCONN)
             for port in (block.port, 0)
         )
@@ -220,8 +218,8 @@ def listen_on_test_ports(address: str) -> Iterator[list[int]]:
             f"this machine cannot listen at {address} ({error.strerror})",
             "name one of its addresses with --address",
         ) from None
-    with first, second:
-        yield [first.getsockname()[1], second.getsockname()[1]]
+    with like_rank, like_agent:
+        yield [like_rank.getsockname()[1], like_agent.getsockname()[1]]
 
 
 def check_ports(host: str, ports: list[int], source: str = "this machine") -> str:

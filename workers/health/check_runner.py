@@ -42,8 +42,9 @@ def negotiate_rendezvous(first: Rendezvous, second: Rendezvous) -> Rendezvous:
 
     They use as many GPUs as both can, because each GPU may have its own network card.
     """
-    # NCCL refuses two ranks on one GPU.
-    return replace(first, gpus=min(first.gpus, second.gpus) if first.host != second.host else 0)
+    if first.host == second.host:  # use the CPU, because NCCL refuses two ranks on one GPU
+        return replace(first, gpus=0)
+    return replace(first, gpus=min(first.gpus, second.gpus))
 
 
 def combine_rank_results(ranks: Sequence[CheckResult]) -> CheckResult:
@@ -60,10 +61,9 @@ class CheckRunner:
     """Runs a node's active checks in child processes.
 
     ``gpus``: those that checks may use, from ``idle_gpus``.
-    ``failing``: checks whose data a recorded device corrupts.
-
-    ``killed``: by check, the last process that took too long. Runners of a node share it, so that
-    unkillable processes don't pile up.
+    ``failing``: the checks whose data we corrupt on purpose, because a recorded device says so.
+    ``killed``: for each check, the last process that took too long. The runners of a node share it,
+    so that unkillable processes don't pile up.
     """
 
     def __init__(
@@ -74,11 +74,11 @@ class CheckRunner:
         failing: Collection[str] = (),
         killed: dict[str, ProbeProcess] | None = None,
     ) -> None:
-        self._killed = {} if killed is None else killed
+        self._killed_processes = {} if killed is None else killed
         self._config = config
         self._storage = storage
         self._gpus = gpus
-        self._failing = failing
+        self._failing_checks = failing
         vendor = detect_vendor() or NVIDIA
         self._env = {
             vendor.visible: ",".join(gpus) or vendor.none_visible,
@@ -87,13 +87,19 @@ class CheckRunner:
         }
 
     def run(self, level: CheckLevel) -> tuple[CheckResult, ...]:
-        results = self._solo(self._config.load_seconds if level is CheckLevel.LOAD else 0.0)
-        if level is CheckLevel.QUICK and len(self._gpus) < 2:
+        """Run all checks that need no other node.
+
+        The last is an all-reduce within the node. A quick run does that only with several GPUs.
+        """
+        load_s = self._config.load_seconds if level is CheckLevel.LOAD else 0.0
+        results = self._run_solo_checks(load_s)
+        has_several_gpus = len(self._gpus) > 1
+        if level is CheckLevel.QUICK and not has_several_gpus:
             return tuple(results)
         block = PortBlock(LOOPBACK)
+        block.free()  # we only need a free port
         size = max(2, len(self._gpus))
-        block.free()
-        rendezvous = Rendezvous(LOOPBACK, block.port, size if len(self._gpus) > 1 else 0)
+        rendezvous = Rendezvous(LOOPBACK, block.port, gpus=size if has_several_gpus else 0)
         return (*results, self._all_reduce("all_reduce", rendezvous, range(size), size, LOOPBACK))
 
     def network(self, rendezvous: Rendezvous, node: int, address: str) -> CheckResult:
@@ -105,17 +111,20 @@ class CheckRunner:
             return CheckResult(
                 "network", CheckStatus.UNKNOWN, "a program began to use one of the GPUs"
             )
-        each = max(1, rendezvous.gpus)
-        return self._all_reduce(
-            "network", rendezvous, range(node * each, (node + 1) * each), 2 * each, address
-        )
+        ranks_per_node = max(1, rendezvous.gpus)
+        our_ranks = range(node * ranks_per_node, (node + 1) * ranks_per_node)
+        return self._all_reduce("network", rendezvous, our_ranks, 2 * ranks_per_node, address)
 
-    def _solo(self, load_s: float) -> list[CheckResult]:
+    def _run_solo_checks(self, load_s: float) -> list[CheckResult]:
+        """Run SOLO_CHECKS one after the other, each under load for ``load_s``.
+
+        They share a child process. If it hangs or dies, the next check gets a new one.
+        """
         results = []
         child = None
         with ExitStack() as children:
             for name in SOLO_CHECKS:
-                stuck = self._stuck(name)
+                stuck = self._report_if_stuck(name)
                 if stuck:
                     results.append(stuck)
                     continue
@@ -131,14 +140,12 @@ class CheckRunner:
                     load_s,
                     self._storage,
                     len(self._gpus),
-                    name in self._failing,
+                    name in self._failing_checks,
                 )
-                results.append(
-                    self._result(
-                        name, child, time.monotonic(), self._config.check_timeout_seconds + load_s
-                    )
-                )
-                if results[-1].status is CheckStatus.UNKNOWN:
+                limit_s = self._config.check_timeout_seconds + load_s
+                result = self._await_result(name, child, time.monotonic(), limit_s)
+                results.append(result)
+                if result.status is CheckStatus.UNKNOWN:
                     child.close()
                     child = None
         return results
@@ -152,7 +159,7 @@ class CheckRunner:
         """
         if find_spec("torch") is None:
             return CheckResult(name, CheckStatus.SKIPPED, "PyTorch is not installed")
-        stuck = self._stuck(name)
+        stuck = self._report_if_stuck(name)
         if stuck:
             return stuck
         began = time.monotonic()
@@ -162,12 +169,11 @@ class CheckRunner:
                 children = [stack.enter_context(closing(ProbeProcess(self._env))) for _ in ranks]
             except OSError as error:
                 return CheckResult(name, CheckStatus.UNKNOWN, f"Python cannot start: {error}")
-            for local, (rank, child) in enumerate(zip(ranks, children, strict=True)):
-                gpu, meeting = (
-                    local if rendezvous.gpus else None,
-                    (rendezvous.host, rendezvous.port),
-                )
-                # PyTorch tries twice to connect, and must give up before we do.
+            meeting = (rendezvous.host, rendezvous.port)
+            # PyTorch tries twice to connect, and must give up before we do.
+            connect_timeout_s = limit_s / 6
+            for local_rank, (rank, child) in enumerate(zip(ranks, children, strict=True)):
+                gpu = local_rank if rendezvous.gpus else None
                 child.send(
                     "checks.torch_checks.all_reduce",
                     meeting,
@@ -175,15 +181,16 @@ class CheckRunner:
                     size,
                     address,
                     gpu,
-                    limit_s / 6,
-                    name in self._failing,
+                    connect_timeout_s,
+                    name in self._failing_checks,
                 )
             return combine_rank_results(
-                [self._result(name, child, began, limit_s) for child in children]
+                [self._await_result(name, child, began, limit_s) for child in children]
             )
 
-    def _stuck(self, name: str) -> CheckResult | None:
-        if name in self._killed and self._killed[name].alive:
+    def _report_if_stuck(self, name: str) -> CheckResult | None:
+        """Return a result if the last process of this check has survived its kill, else None."""
+        if name in self._killed_processes and self._killed_processes[name].alive:
             return CheckResult(
                 name,
                 CheckStatus.UNKNOWN,
@@ -191,27 +198,32 @@ class CheckRunner:
             )
         return None
 
-    def _result(self, name: str, child: ProbeProcess, began: float, limit_s: float) -> CheckResult:
+    def _await_result(
+        self, name: str, child: ProbeProcess, began: float, limit_s: float
+    ) -> CheckResult:
+        """Wait for the child until ``limit_s`` after ``began``. Kill it if it takes longer."""
         try:
-            result = self._judged(name, **child.result(began + limit_s - time.monotonic()))
+            output = child.result(began + limit_s - time.monotonic())
+            result = self._judge_output(name, **output)
         except ChildCallError as error:
             result = CheckResult(name, CheckStatus.FAILED, str(error))
         except TimeoutError:
-            if not self._stuck(name):
+            if not self._report_if_stuck(name):
                 child.close()
-                self._killed[name] = child
+                self._killed_processes[name] = child
             result = CheckResult(name, CheckStatus.UNKNOWN, f"did not finish within {limit_s:g} s")
         except ChildProcessError as error:
             result = CheckResult(name, CheckStatus.UNKNOWN, str(error))
         return replace(result, seconds=round(time.monotonic() - began, 2))
 
-    def _judged(
+    def _judge_output(
         self,
         name: str,
         message: str,
         gb_per_s: float | None = None,
         status: str = CheckStatus.PASSED,
     ) -> CheckResult:
+        """Turn a check's output into its result. A speed below the configured minimum fails."""
         if gb_per_s is None:
             return CheckResult(name, CheckStatus(status), message)
         minimum = self._config.minimum_gb_per_second.get(name, 0.0)

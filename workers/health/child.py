@@ -15,18 +15,19 @@ from importlib import import_module
 
 
 def main() -> None:
+    # Keep stdout for our answers. What libraries print there goes to stderr instead.
     answers = os.fdopen(os.dup(1), "w")
-    os.dup2(2, 1)  # libraries print to stdout
+    os.dup2(2, 1)
     threading.Thread(target=_end_with_parent, daemon=True).start()
     for line in sys.stdin:
-        function, arguments = json.loads(line)
-        module, name = function.rsplit(".", 1)
+        qualified_name, arguments = json.loads(line)
+        module, name = qualified_name.rsplit(".", 1)
         try:
-            answer = {
-                "result": getattr(import_module(f"workers.health.{module}"), name)(*arguments)
-            }
+            function = getattr(import_module(f"workers.health.{module}"), name)
+            answer = {"result": function(*arguments)}
         except Exception as error:
-            answer = {"error": str(error).strip().partition("\n")[0][:300] or type(error).__name__}
+            first_line = str(error).strip().partition("\n")[0]
+            answer = {"error": first_line[:300] or type(error).__name__}
         print(json.dumps(answer), file=answers, flush=True)
 
 
@@ -39,7 +40,7 @@ def _end_with_parent() -> None:
 
 
 def play(reading: object, hang: bool) -> object:
-    """Answer for a recorded device."""
+    """Stand in for a probe of a recorded device: return ``reading``, or hang forever."""
     if hang:
         threading.Event().wait()
     return reading

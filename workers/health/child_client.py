@@ -41,7 +41,9 @@ class ProbeProcess:
         )
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._calls, self._answers, self._received = self._process.stdin, self._process.stdout, b""
+        self._calls = self._process.stdin
+        self._answers = self._process.stdout
+        self._received = b""  # the part of the answer that has arrived
 
     def send(self, function: str, *arguments: Any) -> None:
         """Start ``function``, named as <module>.<name>."""
@@ -96,7 +98,7 @@ class IsolatedProbe:
     def __init__(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self._child: ProbeProcess | None = None
-        self._killed: ProbeProcess | None = None
+        self._killed_child: ProbeProcess | None = None
         self._asked_at: float | None = None  # monotonic; None: no call is open
         # Failures and timeouts in a row, and the last error; empty before the first outcome.
         self.status: dict[str, Any] = {}
@@ -105,34 +107,35 @@ class IsolatedProbe:
         """Return a new reading; empty if there is none within ``wait_s`` seconds."""
         try:
             if self._asked_at is None:
-                self._ask(function, arguments)
-            else:
+                self._start_call(function, arguments)
+            else:  # an earlier call is still open, so only look whether it has answered
                 wait_s = 0.0
-            if self._child is None:
+            if self._child is None:  # the last child still hangs, so we have started no new one
                 raise TimeoutError
             reading: ProbeReading = self._child.result(wait_s)
         except TimeoutError:
             if time.monotonic() - (self._asked_at or 0.0) >= self._timeout_s:
-                self._failed(
+                self._record_failure(
                     f"no answer within {self._timeout_s:g} s",
                     timeouts=self.status.get("timeouts", 0) + 1,
                 )
             return {}
         except (OSError, ChildCallError) as error:
-            self._failed(str(error), timeouts=0)
+            self._record_failure(str(error), timeouts=0)
             return {}
         self._asked_at = None
         self.status = {"failures": 0, "timeouts": 0, "error": ""}
         return reading
 
-    def _ask(self, function: str, arguments: tuple[Any, ...]) -> None:
+    def _start_call(self, function: str, arguments: tuple[Any, ...]) -> None:
+        """Send the call to our child. Start none while the one that we killed still exists."""
         self._asked_at = time.monotonic()
         # Otherwise processes that hang in the kernel would pile up.
-        if self._killed is None or not self._killed.alive:
+        if self._killed_child is None or not self._killed_child.alive:
             self._child = self._child or ProbeProcess()
             self._child.send(function, *arguments)
 
-    def _failed(self, error: str, timeouts: int) -> None:
+    def _record_failure(self, error: str, timeouts: int) -> None:
         self.status = {
             "failures": self.status.get("failures", 0) + 1,
             "timeouts": timeouts,
@@ -143,5 +146,6 @@ class IsolatedProbe:
     def close(self) -> None:
         if self._child is not None:
             self._child.close()
-            self._killed = self._child
-        self._child = self._asked_at = None
+            self._killed_child = self._child
+        self._child = None
+        self._asked_at = None

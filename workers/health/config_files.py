@@ -36,7 +36,7 @@ RULE_RANGES = {
     "quiet_seconds": (0, 86_400),
     "window_seconds": (1, 30 * 86_400),
 }
-_KINDS: dict[type, str] = {float: "a number", str: "text", bool: "true or false"}
+_TYPE_NAMES: dict[type, str] = {float: "a number", str: "text", bool: "true or false"}
 
 
 class HealthFileError(ValueError):
@@ -58,54 +58,64 @@ def load_config(override: Path | None = None) -> HealthConfig:
         raise HealthFileError(f"{path} cannot be read: {error}") from None
     config: HealthConfig = _parse_content(path, HealthConfig, content)
     problems = [
-        *_out_of_range(config, CONFIG_RANGES),
+        *_describe_out_of_range(config, CONFIG_RANGES),
         *_describe_unknown("minimum_gb_per_second", config.minimum_gb_per_second, CHECKS),
     ]
     problems += [
         f"rules.{name}.{problem}"
         for name, rule in config.rules.items()
-        for problem in _rule_problems(name, rule)
+        for problem in _find_rule_problems(name, rule)
     ]
     if problems:
         raise _build_file_error(path, problems)
     return config
 
 
-def _rule_problems(name: str, rule: Rule) -> Iterator[str]:
+def _find_rule_problems(name: str, rule: Rule) -> Iterator[str]:
+    """Yield "field: problem" for everything that is wrong with a rule."""
     if not re.fullmatch(r"[A-Z][A-Za-z0-9]{0,62}", name):
         yield "name: must be one word like GpuHot, with at most 63 letters and digits"
-    yield from _out_of_range(rule, RULE_RANGES)
+    yield from _describe_out_of_range(rule, RULE_RANGES)
     yield from _describe_unknown("signal", [rule.signal], SIGNALS)
-    kinds = SIGNALS.get(rule.signal)
-    if kinds is None:
+    value_types = SIGNALS.get(rule.signal)
+    if value_types is None:
         return
     for field, tests in (("when", rule.when), ("stays_while", rule.stays_while or {})):
-        yield from _describe_unknown(field, tests, kinds)
-        for value, test in tests.items():
-            if value in kinds and not _suits(test, kinds[value]):
+        yield from _describe_unknown(field, tests, value_types)
+        for value_name, test in tests.items():
+            if value_name in value_types and not _can_test_type(test, value_types[value_name]):
+                type_name = _TYPE_NAMES[value_types[value_name]]
                 yield (
-                    f"{field}.{value}: is {_KINDS[kinds[value]]}, so {test!r} cannot test it; "
+                    f"{field}.{value_name}: is {type_name}, so {test!r} cannot test it; "
                     'use a value, a list, "< 5" or "~ pattern"'
                 )
     for field in ("message", "reason"):
-        try:
-            parts = list(Formatter().parse(getattr(rule, field)))
-        except ValueError as error:
-            yield f"{field}: {error}; write values as {{name}}"
-        else:
-            used = [
-                f"{value}:{form}{how or ''}".rstrip(":")
-                for _, value, form, how in parts
-                if value is not None
-            ]
-            yield from _describe_unknown(field, used, ["subject", *kinds])
+        yield from _find_template_problems(field, getattr(rule, field), ["subject", *value_types])
 
 
-def _suits(test: ValueTest, kind: type) -> bool:
-    if not (isinstance(test, str) and re.match(r"(~|[<>]=?) ", test)):
-        return all(_has_type(value, kind) for value in (test if isinstance(test, list) else [test]))
+def _find_template_problems(field: str, template: str, names: Collection[str]) -> list[str]:
+    """Return the problems of a text whose only placeholders may be ``{name}`` for ``names``."""
     try:
-        passes_test(kind(), test)
+        parts = list(Formatter().parse(template))
+    except ValueError as error:
+        return [f"{field}: {error}; write values as {{name}}"]
+    # A format or a conversion stays attached to its name, which makes that name unknown.
+    placeholders = [
+        f"{name}:{format_spec}{conversion or ''}".rstrip(":")
+        for _text, name, format_spec, conversion in parts
+        if name is not None
+    ]
+    return _describe_unknown(field, placeholders, names)
+
+
+def _can_test_type(test: ValueTest, kind: type) -> bool:
+    """Return whether a rule's test can be applied to values of the type ``kind``."""
+    has_operator = isinstance(test, str) and re.match(r"(~|[<>]=?) ", test)
+    if not has_operator:
+        expected_values = test if isinstance(test, list) else [test]
+        return all(_has_type(value, kind) for value in expected_values)
+    try:
+        passes_test(kind(), test)  # try it on an example: 0.0, "" or False
     except (TypeError, ValueError, re.error):
         return False
     return True
@@ -127,7 +137,7 @@ def load_recording(path: Path) -> Recording:
     problems = [
         f"{number}.{problem}"
         for number, frame in enumerate(frames)
-        for problem in _frame_problems(frame)
+        for problem in _find_frame_problems(frame)
     ]
     if problems:
         raise _build_file_error(path, problems)
@@ -136,25 +146,31 @@ def load_recording(path: Path) -> Recording:
     )
 
 
-def _frame_problems(frame: Frame) -> Iterator[str]:
+def _find_frame_problems(frame: Frame) -> Iterator[str]:
+    """Yield "field: problem" for each unknown name or wrong type in a frame of a recording."""
     yield from _describe_unknown("hanging_probes", frame.hanging_probes or (), PROBES)
     yield from _describe_unknown("failing_checks", frame.failing_checks or (), CHECKS)
     for signal, subjects in frame.changes.items():
-        kinds = SIGNALS[signal]
+        value_types = SIGNALS[signal]
         for values in filter(None, subjects.values()):
-            yield from _describe_unknown(signal, values, kinds)
-            wrong = [
+            yield from _describe_unknown(signal, values, value_types)
+            wrongly_typed = [
                 name
                 for name, value in values.items()
-                if name in kinds and value is not None and not _has_type(value, kinds[name])
+                if name in value_types
+                and value is not None
+                and not _has_type(value, value_types[name])
             ]
-            yield from (f"{signal}.{name}: must be {_KINDS[kinds[name]]}" for name in wrong)
+            yield from (
+                f"{signal}.{name}: must be {_TYPE_NAMES[value_types[name]]}"
+                for name in wrongly_typed
+            )
 
 
 def _has_type(value: Any, kind: type) -> bool:
-    return (
-        type(value) in (int, float) and abs(value) < 2**64 if kind is float else type(value) is kind
-    )
+    if kind is float:  # any number of a sane size, but not a bool
+        return type(value) in (int, float) and abs(value) < 2**64
+    return type(value) is kind
 
 
 def _describe_unknown(field: str, names: Iterable[str], known: Collection[str]) -> list[str]:
@@ -165,7 +181,7 @@ def _describe_unknown(field: str, names: Iterable[str], known: Collection[str]) 
     ]
 
 
-def _out_of_range(values: object, ranges: Mapping[str, tuple[float, float]]) -> list[str]:
+def _describe_out_of_range(values: object, ranges: Mapping[str, tuple[float, float]]) -> list[str]:
     return [
         f"{name}: must be from {low} to {high}"
         for name, (low, high) in ranges.items()
@@ -174,11 +190,13 @@ def _out_of_range(values: object, ranges: Mapping[str, tuple[float, float]]) -> 
 
 
 def _parse_content(path: Path, kind: Any, content: object) -> Any:
+    """Return the content of the file ``path`` as an object of ``kind``. Raises HealthFileError."""
     try:
         return TypeAdapter(kind).validate_python(content, extra="forbid")
     except ValidationError as error:
         problems = [
-            f"{'.'.join(map(str, one['loc'])) or 'content'}: {one['msg']}" for one in error.errors()
+            f"{'.'.join(map(str, detail['loc'])) or 'content'}: {detail['msg']}"
+            for detail in error.errors()
         ]
     raise _build_file_error(
         path,

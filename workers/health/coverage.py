@@ -13,39 +13,45 @@ def list_unavailable_checks(reading: ProbeReading, has_torch: bool) -> tuple[str
     ``reading``: the newest values of each signal.
     """
     probes = {probe["name"]: probe for probe in reading.get("probe", {}).values()}
-    log = probes.get("kernel", {})
-    found = {
+    kernel_log = probes.get("kernel", {})
+    reasons = {
         what: probes[name]["error"]
         for name, what in WATCHED_BY.items()
         if probes.get(name, {}).get("failures")
     }
-    error = _driver_error(reading)
-    if error:
-        found["GPUs"] = f"NVML error {error}"
-    if log.get("error"):
-        unreadable = f"cannot read /dev/kmsg ({log['error']})"
-        if log["gpus_known"]:
-            found["XIDs"] = f"{unreadable}, and NVML sends no events ({log['events_error']})"
-        elif "events_error" in log:
-            found["XIDs while the server is down, or the idle node has a fault"] = (
+    driver_error = _driver_error(reading)
+    if driver_error:
+        reasons["GPUs"] = f"NVML error {driver_error}"
+    if kernel_log.get("error"):
+        unreadable = f"cannot read /dev/kmsg ({kernel_log['error']})"
+        # NVML's events stand in for the log, if the node has NVIDIA GPUs: then there is an
+        # ``events_error``, which may be empty. ``gpus_known`` counts the GPUs if events fail too.
+        if kernel_log["gpus_known"]:
+            reasons["XIDs"] = (
+                f"{unreadable}, and NVML sends no events ({kernel_log['events_error']})"
+            )
+        elif "events_error" in kernel_log:
+            reasons["XIDs while the server is down, or the idle node has a fault"] = (
                 f"{unreadable}, and NVML keeps no history"
             )
-        if "events_error" in log:
-            found["NVSwitch faults, and the details of XIDs"] = unreadable
-        found["disk errors and kernel stalls"] = unreadable
-    if reading.get("link") == {}:
-        found["network links"] = "/sys shows no network card"
+        if "events_error" in kernel_log:
+            reasons["NVSwitch faults, and the details of XIDs"] = unreadable
+        reasons["disk errors and kernel stalls"] = unreadable
+    if reading.get("link") == {}:  # the probe has answered, but found none
+        reasons["network links"] = "/sys shows no network card"
     if reading.get("gpu") and not has_torch:
-        found["GPU results and all-reduce"] = "PyTorch is not installed"
-    return tuple(f"{what}: {why}" for what, why in found.items())
+        reasons["GPU results and all-reduce"] = "PyTorch is not installed"
+    return tuple(f"{what}: {why}" for what, why in reasons.items())
 
 
 def misses_gpu_faults(reading: ProbeReading) -> bool:
     """Return whether the monitor cannot read the GPUs, or has no source of XIDs for them."""
     probes = reading.get("probe", {}).values()
-    return bool(_driver_error(reading)) or any(
-        one.get("error") and (one["name"] == "gpus" or one.get("gpus_known")) for one in probes
-    )
+    if _driver_error(reading):
+        return True
+    # The kernel log's probe sets ``gpus_known`` if NVML's events cannot stand in for it.
+    failing_probes = [probe for probe in probes if probe.get("error")]
+    return any(probe["name"] == "gpus" or probe.get("gpus_known") for probe in failing_probes)
 
 
 def _driver_error(reading: ProbeReading) -> str:

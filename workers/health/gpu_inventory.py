@@ -13,10 +13,12 @@ IN_USE_BYTES = 2 << 30  # more than the driver and this process take
 
 
 def inventory() -> dict[str, Any]:
-    """Return ``versions``, the ``variable`` that lists visible GPUs, the ``gpus`` in PyTorch's
-    order, and the ``error`` of their start.
+    """Describe the software and the GPUs of this machine, as PyTorch sees them.
 
-    ``gpus`` is None if PyTorch is missing or built only for CPUs.
+    ``versions``: of PyTorch, its GPU libraries and the driver.
+    ``variable``: the environment variable that lists the visible GPUs.
+    ``gpus``: in PyTorch's order; None if PyTorch is missing or built only for CPUs.
+    ``error``: why the GPUs did not start, or "".
     """
     if find_spec("torch") is None:
         return {
@@ -27,7 +29,9 @@ def inventory() -> dict[str, Any]:
         }
     import torch
 
-    vendor = next((row for row in VENDORS if getattr(torch.version, row.build)), NVIDIA)
+    vendor = next(
+        (candidate for candidate in VENDORS if getattr(torch.version, candidate.build)), NVIDIA
+    )
     versions = {
         "torch": str(torch.__version__),
         vendor.build.upper(): getattr(torch.version, vendor.build),
@@ -40,34 +44,42 @@ def inventory() -> dict[str, Any]:
         )
     if torch.distributed.is_available() and torch.distributed.is_nccl_available():
         versions["NCCL"] = ".".join(map(str, torch.cuda.nccl.version()))
-    found = {"versions": versions, "variable": vendor.visible, "gpus": None, "error": ""}
+    result = {"versions": versions, "variable": vendor.visible, "gpus": None, "error": ""}
     kind = torch.accelerator.current_accelerator()
     if kind is None:
-        return found
+        return result
     try:
-        return found | {"gpus": _gpus(torch.get_device_module(kind))}
+        return result | {"gpus": _describe_gpus(torch.get_device_module(kind))}
     except RuntimeError as error:
-        return found | {"gpus": [], "error": str(error).strip().partition("\n")[0]}
+        return result | {"gpus": [], "error": str(error).strip().partition("\n")[0]}
 
 
-def _gpus(module: Any) -> list[dict[str, Any]]:
-    if not hasattr(module, "get_device_properties"):
-        return [{"name": module.__name__, "memory": 0, "in_use": False}] * module.device_count()
+def _describe_gpus(device_module: Any) -> list[dict[str, Any]]:
+    """Return each GPU's name, bytes of memory, and whether a program uses it.
+
+    ``device_module`` is ``torch.cuda``, or its counterpart for another accelerator.
+    """
+    if not hasattr(device_module, "get_device_properties"):
+        return [
+            {"name": device_module.__name__, "memory": 0, "in_use": False}
+        ] * device_module.device_count()
     from workers.health.monitor import idle_gpus
     from workers.health.probes.nvml import read_gpus
 
     reading = read_gpus(release=True)
-    known = {gpu.get("uuid") for gpu in reading.get("gpu", {}).values() if not gpu.get("mig")}
-    idle = idle_gpus(reading, "", reserved=True)
-    module.init()  # without a GPU, it raises the reason
+    uuids_in_nvml = {
+        gpu.get("uuid") for gpu in reading.get("gpu", {}).values() if not gpu.get("mig")
+    }
+    idle_uuids = idle_gpus(reading, visible="", reserved=True)
+    device_module.init()  # without a GPU, it raises the reason
     gpus = []
-    for index in range(module.device_count()):
-        properties = module.get_device_properties(index)
+    for index in range(device_module.device_count()):
+        properties = device_module.get_device_properties(index)
         uuid = f"GPU-{getattr(properties, 'uuid', '')}"
-        if uuid in known:
-            in_use = uuid not in idle
+        if uuid in uuids_in_nvml:
+            in_use = uuid not in idle_uuids
         else:  # only without NVML, because this question itself takes memory on the GPU
-            free, total = module.mem_get_info(index)
+            free, total = device_module.mem_get_info(index)
             in_use = total - free > IN_USE_BYTES
         gpus.append({"name": properties.name, "memory": properties.total_memory, "in_use": in_use})
     return gpus

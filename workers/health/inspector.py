@@ -52,12 +52,14 @@ class Inspector:
         return self._listeners.enter_context(admission.listen_on_test_ports(address))
 
     def examine(self, versions: Mapping[str, str], gpus: int) -> list[Finding]:
+        """Check this machine, and compare its ``versions`` with those of the server."""
         return [run_check("versions", admission.check_versions, versions), *examine_machine(gpus)]
 
     def read_clock(self) -> float:
         return time.time()
 
     def connect(self, host: str, ports: list[int], source: str) -> Finding:
+        """Check that this machine, which the user knows as ``source``, reaches another's ports."""
         return run_check("ports", admission.check_ports, host, ports, source)
 
     def respond(self, url: str, nonce: str) -> str | None:

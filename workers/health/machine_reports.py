@@ -23,48 +23,57 @@ _WORST_FIRST = (CheckStatus.FAILED, CheckStatus.UNKNOWN, CheckStatus.PASSED, Che
 
 
 def merge_reports(reports: Mapping[str, HealthReport]) -> HealthReport:
-    """Return the report of a machine.
+    """Combine the reports of a machine's workers into one.
 
     ``reports``: at least one, by Ray's node id, the newest worker last.
     """
-    each = list(reports.values())
+    all_reports = list(reports.values())
+    *older, newest = all_reports
     mildest_first = sorted(
-        (one for report in each for one in report.conditions),
-        key=lambda one: list(HealthAction).index(one.action),
+        (condition for report in all_reports for condition in report.conditions),
+        key=lambda condition: list(HealthAction).index(condition.action),
+    )
+    # If several workers report a condition, the worst one comes last and wins.
+    conditions = {(condition.type, condition.subject): condition for condition in mildest_first}
+    notices = [report.notice for report in all_reports if report.notice]
+    unavailable = dict.fromkeys(
+        text for report in all_reports for text in report.unavailable_checks
     )
     return replace(
-        each[-1],
-        conditions=tuple({(one.type, one.subject): one for one in mildest_first}.values()),
-        memory=add_conditions(each[-1].memory, [report.memory for report in each[:-1]]),
-        settled=all(report.settled for report in each),
-        notice=next((report.notice for report in reversed(each) if report.notice), None),
-        unavailable_checks=tuple(
-            dict.fromkeys(text for report in each for text in report.unavailable_checks)
-        ),
-        storage_mount=",".join(report.storage_mount for report in each),
+        newest,
+        conditions=tuple(conditions.values()),
+        memory=add_conditions(newest.memory, [report.memory for report in older]),
+        settled=all(report.settled for report in all_reports),
+        notice=notices[-1] if notices else None,
+        unavailable_checks=tuple(unavailable),
+        storage_mount=",".join(report.storage_mount for report in all_reports),
         parts=tuple(reports.items()),
     )
 
 
 def add_conditions(memory: str, others: Iterable[str]) -> str:
-    """Return ``memory`` with the conditions of the ``others`` that are of the same boot."""
-    own = load_monitor_state(memory)
-    states = (renumber_gpus(load_monitor_state(other).real, own.real.slots) for other in others)
-    onsets = {
-        key: onset
-        for state in states
-        if state.boot_id == own.real.boot_id
-        for key, onset in state.onsets.items()
-    }
-    return dump_monitor_state(replace(own, real=replace(own.real, onsets=onsets | own.real.onsets)))
+    """Add the conditions that other monitors have found since the same boot to a monitor's state.
+
+    The arguments and the result are states as ``dump_monitor_state`` writes them.
+    """
+    state = load_monitor_state(memory)
+    other_onsets = {}
+    for other in others:
+        other_health = renumber_gpus(load_monitor_state(other).real, state.real.slots)
+        if other_health.boot_id == state.real.boot_id:
+            other_onsets.update(other_health.onsets)
+    health = replace(state.real, onsets=other_onsets | state.real.onsets)
+    return dump_monitor_state(replace(state, real=health))
 
 
 def forget_inventory(memory: str) -> str:
-    """Return ``memory`` for a worker with other devices, which must not miss those of its
-    sibling.
+    """Return a monitor's saved state without its list of devices.
+
+    It is for another worker on the same machine, which must not report those devices as missing.
     """
-    own = load_monitor_state(memory)
-    return dump_monitor_state(replace(own, real=replace(renumber_gpus(own.real, ()), inventory={})))
+    state = load_monitor_state(memory)
+    health = replace(renumber_gpus(state.real, slots=()), inventory={})
+    return dump_monitor_state(replace(state, real=health))
 
 
 def merge_checks(checks: Iterable[Sequence[CheckResult]]) -> tuple[CheckResult, ...]:
@@ -87,10 +96,11 @@ def merge_usage(samples: Sequence[Usage]) -> Usage:
     if len(samples) == 1:
         return samples[0]
     gpus: dict[str | int, GpuUsage] = {}
-    for gpu in (gpu for sample in samples for gpu in sample.gpus):
-        key = gpu.uuid or gpu.index
-        if key not in gpus or gpu.job_id is not None:
-            gpus[key] = gpu
+    for sample in samples:
+        for gpu in sample.gpus:
+            key = gpu.uuid or gpu.index
+            if key not in gpus or gpu.job_id is not None:  # prefer a sample that knows the job
+                gpus[key] = gpu
     return replace(
         samples[0], gpus=tuple(replace(gpu, index=index) for index, gpu in enumerate(gpus.values()))
     )

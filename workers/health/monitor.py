@@ -53,7 +53,7 @@ from workers.system.processes import SHM
 from workers.system.unix_users import list_user_folders
 
 _log = logging.getLogger(__name__)
-RETRY_S = 600.0  # from an import of a framework to the next
+RETRY_S = 600.0  # the pause before we try again to start a framework's warm launcher
 
 
 @dataclass(frozen=True)
@@ -70,23 +70,21 @@ class Answer:
 
 
 class NodeMonitor:
-    """Reports a node's health, and runs its active checks.
+    """Reports a node's health, and runs its active checks. It is thread-safe.
 
-    ``storage``: the installation's.
-    ``memory``: from the last report of this node. Every ``now`` is the server's time. Thread-safe.
+    ``storage``: the URL of the installation's storage.
+    ``memory``: the monitor's state from this node's last report, see ``MonitorState``.
+    ``warm``: the frameworks to keep warm; None outside of Ray, and on a node that runs no jobs.
+
+    Every ``now`` is the server's time. For drills, a monitor also plays a recorded device.
     """
 
     def __init__(
         self, config: HealthConfig, storage: str, memory: str = "", warm: WarmPolicy | None = None
     ) -> None:
-        """``warm``: the frameworks to keep warm; None outside of Ray, and on a node that runs no
-        jobs.
-        """
-        self._warming = (
-            None
-            if warm is None
-            else WarmLauncherManager(node_folder(), warm.frameworks, warm.ahead)
-        )
+        self._warming: WarmLauncherManager | None = None
+        if warm is not None:
+            self._warming = WarmLauncherManager(node_folder(), warm.frameworks, warm.ahead)
         self._tending = BoundedExecutor(1)
         self._config = config
         self._storage = storage
@@ -106,15 +104,18 @@ class NodeMonitor:
     ) -> Answer:
         """Read the node, and its recorded device if it has one. Takes a few seconds at most."""
         with self._lock:
-            state, rules = self._memory.real, self._config.rules
+            state = self._memory.real
+            rules = self._config.rules
+            # A repair may reset the GPUs, which fails while we have them open.
             awaits_repair = any(
-                one.action in tracking.BLOCKING for one in tracking.list_conditions(state, rules)
+                condition.action in tracking.BLOCKING
+                for condition in tracking.list_conditions(state, rules)
             )
             poll = self._real.poll(now, clock_offset_s, release_gpus=awaits_repair)
             self._memory = replace(self._memory, real=tracking.apply_poll(state, poll, rules))
             self._play(recording, now)
             if self._warming is not None:
-                # The last call still runs, or no thread is left.
+                # Skip it if the last call still runs, or if no thread is left.
                 with suppress(TimeoutError, RuntimeError):
                     self._tending.begin(
                         self._warming.tend, _usage(self._real.latest), awaits_repair
@@ -122,18 +123,21 @@ class NodeMonitor:
             return self._answer(now)
 
     def _play(self, recording: Recording | None, now: float) -> None:
-        wanted = recording.id if recording else ""
-        if wanted != self._memory.recording:
+        """Poll the recorded device. A new recording starts over, and None ends the playback."""
+        recording_id = recording.id if recording else ""
+        if recording_id != self._memory.recording:
             self._stop_playing()
-            self._memory = MonitorState(self._memory.real, recording=wanted, playing_since=now)
+            self._memory = MonitorState(
+                self._memory.real, recording=recording_id, playing_since=now
+            )
         if recording is not None:
             self._recorded = self._recorded or RecordedDevice(self._config.probe_timeout_seconds)
-            current = play_back_until(recording, now - self._memory.playing_since)
+            playback = play_back_until(recording, now - self._memory.playing_since)
             state = tracking.apply_poll(
-                self._memory.recorded, self._recorded.poll(now, current), self._config.rules
+                self._memory.recorded, self._recorded.poll(now, playback), self._config.rules
             )
             self._memory = replace(self._memory, recorded=state)
-            self._failing_checks = current.failing_checks
+            self._failing_checks = playback.failing_checks
 
     def _stop_playing(self) -> None:
         if self._recorded is not None:
@@ -142,29 +146,34 @@ class NodeMonitor:
         self._failing_checks = ()
 
     def clear(self, now: float, condition_type: str | None) -> Answer:
+        """End the conditions of this type, or all with None, and return the new report."""
         with self._lock:
             real, recorded = (
-                tracking.clear_conditions(one, condition_type, self._config.rules)
-                for one in (self._memory.real, self._memory.recorded)
+                tracking.clear_conditions(state, condition_type, self._config.rules)
+                for state in (self._memory.real, self._memory.recorded)
             )
             self._memory = replace(self._memory, real=real, recorded=recorded)
             return self._answer(now, polled=False)
 
     def _answer(self, now: float, polled: bool = True) -> Answer:
+        """Build the report from the current state. ``polled``: we have just read the devices."""
         memory = self._memory
         rules = self._config.rules
         devices = [device for device in (self._real, self._recorded) if device is not None]
-        doubt = any(
+        has_pending_fault = any(
             tracking.has_pending_fault(state, rules) for state in (memory.real, memory.recorded)
         )
-        settled = polled and not doubt and all(device.complete for device in devices)
-        shown = {
+        settled = polled and not has_pending_fault and all(device.complete for device in devices)
+        # The recorded device comes last, so its signals replace the real ones.
+        reading = {
             name: subjects
             for device in devices
             for name, subjects in device.latest.items()
             if any(subjects.values())
         }
-        usage = replace(_usage(shown), warm_launchers=self._warming.latest if self._warming else ())
+        usage = replace(
+            _usage(reading), warm_launchers=self._warming.latest if self._warming else ()
+        )
         report = HealthReport(
             list_all_conditions(memory, rules),
             dump_monitor_state(memory),
@@ -187,12 +196,10 @@ class NodeMonitor:
     def offer_all_reduce(self, address: str, use_gpus: bool) -> Rendezvous | None:
         """Return where and how this node could meet another one; None: it has no PyTorch."""
         block = PortBlock(address)
-        block.free()
-        return (
-            Rendezvous(address, block.port, len(self._idle_gpus()) if use_gpus else 0)
-            if find_spec("torch")
-            else None
-        )
+        block.free()  # we only need a free port
+        if not find_spec("torch"):
+            return None
+        return Rendezvous(address, block.port, gpus=len(self._idle_gpus()) if use_gpus else 0)
 
     def all_reduce(self, rendezvous: Rendezvous, node: int, address: str) -> CheckResult:
         """Be ``node`` 0 or 1 in an all-reduce of two nodes. ``address``: this node's."""
@@ -221,17 +228,18 @@ class NodeMonitor:
 
 def list_all_conditions(memory: MonitorState, rules: tracking.HealthRules) -> tuple[Condition, ...]:
     """Return the real and the recorded conditions, the worst first."""
+
+    def worst_and_oldest_first(condition: Condition) -> tuple[int, float]:
+        return -list(HealthAction).index(condition.action), condition.since
+
     recorded = [
-        replace(one, message=f"{one.message} {RECORDED_MARK}")
-        for one in tracking.list_conditions(memory.recorded, rules)
+        replace(condition, message=f"{condition.message} {RECORDED_MARK}")
+        for condition in tracking.list_conditions(memory.recorded, rules)
     ]
-    merged = {
-        (one.type, one.subject): one
-        for one in (*recorded, *tracking.list_conditions(memory.real, rules))
-    }
-    return tuple(
-        sorted(merged.values(), key=lambda one: (-list(HealthAction).index(one.action), one.since))
-    )
+    real = tracking.list_conditions(memory.real, rules)
+    # A real condition replaces the same recorded one.
+    merged = {(condition.type, condition.subject): condition for condition in (*recorded, *real)}
+    return tuple(sorted(merged.values(), key=worst_and_oldest_first))
 
 
 def idle_gpus(
@@ -239,46 +247,46 @@ def idle_gpus(
 ) -> list[str]:
     """Return the UUIDs or numbers of the GPUs that no program uses.
 
-    ``visible``: the node's list of GPUs; empty: all. Unless the node is ``reserved`` for checks,
-    leave out GPUs that allow only one process. A check would lock a starting job out.
+    ``visible``: the node's GPUs, separated by commas; empty for all. Unless the node is
+    ``reserved`` for checks, leave out GPUs that allow only one process, because a check would lock
+    a starting job out.
     """
-    names = [
-        gpu.get("uuid") if by_uuid else index
-        for index, gpu in reading.get("gpu", {}).items()
-        if not visible or {index, gpu.get("uuid")} & set(visible.split(","))
-        if not gpu.get("mig") and (reserved or not gpu.get("exclusive"))
-        if gpu.get("processes") == 0 and gpu.get("memory_percent", 0) < IDLE_MEMORY_PERCENT
-    ]
-    return [name for name in names if name]
+    names = []
+    for index, gpu in reading.get("gpu", {}).items():
+        if visible and {index, gpu.get("uuid")}.isdisjoint(visible.split(",")):
+            continue
+        if gpu.get("mig") or (gpu.get("exclusive") and not reserved):
+            continue
+        is_idle = gpu.get("processes") == 0 and gpu.get("memory_percent", 0) < IDLE_MEMORY_PERCENT
+        name = gpu.get("uuid") if by_uuid else index
+        if is_idle and name:
+            names.append(name)
+    return names
 
 
 def _usage(reading: ProbeReading) -> Usage:
+    """Return how much of its CPU, memory, temporary disk and GPUs a node uses."""
     host = reading.get("host", {}).get("", {})
-    free_mb = next(
-        (
-            disk.get("free_mb")
-            for disk in reading.get("disk", {}).values()
-            if disk.get("use") == "temporary"
-        ),
-        None,
-    )
-    names = [one.name for one in fields(GpuUsage)[1:]]
+    disks = reading.get("disk", {}).values()
+    temporary_disk = next((disk for disk in disks if disk.get("use") == "temporary"), {})
+    free_mb = temporary_disk.get("free_mb")
+    free_gb = None if free_mb is None else round(free_mb / 1024, 1)
+    # After its index, the fields of GpuUsage are named like the values of a reading.
+    value_names = [field.name for field in fields(GpuUsage)[1:]]
     gpus = tuple(
-        GpuUsage(int(index), *map(gpu.get, names)) for index, gpu in reading.get("gpu", {}).items()
+        GpuUsage(int(index), *map(gpu.get, value_names))
+        for index, gpu in reading.get("gpu", {}).items()
     )
-    return Usage(
-        host.get("cpu_percent"),
-        host.get("memory_percent"),
-        None if free_mb is None else round(free_mb / 1024, 1),
-        gpus,
-    )
+    return Usage(host.get("cpu_percent"), host.get("memory_percent"), free_gb, gpus)
 
 
 class WarmLauncherManager:
     """Starts a node's warm launchers while it is idle, ends them, and reports their memory.
 
-    ``wanted``: the frameworks that the operator allows. ``ahead``: import them before a job
-    asks. ``latest``: what ``tend`` saw last."""
+    ``wanted``: the frameworks that the operator allows.
+    ``ahead``: import them before a job asks.
+    ``latest``: the launchers that ``tend`` saw last.
+    """
 
     def __init__(self, folder: Path, wanted: Sequence[str], ahead: bool = True) -> None:
         self._folder = folder
@@ -288,10 +296,10 @@ class WarmLauncherManager:
         self.latest: tuple[WarmUsage, ...] = ()
 
     def tend(self, usage: Usage, release_gpus: bool = False) -> None:
-        """Apply the rules once. May hang on a sick disk.
+        """End the launchers that the node should not keep, and maybe start one.
 
-        ``release_gpus``: end those with libraries. A library that has counted the GPUs keeps their
-        files open, which prevents a reset.
+        It may hang on a sick disk. With ``release_gpus``, end all that have imported libraries. A
+        library that has counted the GPUs keeps their files open, which prevents a reset.
         """
         memory_percent = max(usage.memory_percent or 0.0, cgroup_percent())
         try:
@@ -308,22 +316,28 @@ class WarmLauncherManager:
             _log.warning("cannot tend the warm launchers: %s", error)
 
     def _start_next(self, cpu_percent: float, memory_percent: float) -> None:
+        """Start the warm launcher of one more framework, if the node is idle enough for that."""
         now = time.monotonic()
-        ready = {
+        is_ready_by_name = {
             name: launcher.is_ready
             for name, launcher in self._launchers.items()
             if launcher.process() is not None
         }
         self._retry_at = {name: at for name, at in self._retry_at.items() if at > now}
-        self._retry_at |= {name: now + RETRY_S for name in ready if not ready[name]}
-        possible = [
+        # If one that is importing now dies, we wait before we start it again.
+        self._retry_at |= {
+            name: now + RETRY_S for name in is_ready_by_name if not is_ready_by_name[name]
+        }
+        candidates = [
             name
             for name in self._wanted
             if name not in self._retry_at and find_spec(str(FRAMEWORKS[name].module))
         ]
-        possible = [name for name in possible if self._launchers[name].unusable is None]
+        candidates = [name for name in candidates if self._launchers[name].unusable is None]
         has_jobs = any(any(root.glob("job-*")) for root in (SHM, *list_user_folders(SHM)))
-        name = choose_framework_to_warm(possible, ready, has_jobs, cpu_percent, memory_percent)
+        name = choose_framework_to_warm(
+            candidates, is_ready_by_name, has_jobs, cpu_percent, memory_percent
+        )
         if name is not None:
             self._retry_at[name] = now + RETRY_S
             self._launchers[name].start()

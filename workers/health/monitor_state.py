@@ -23,11 +23,9 @@ class MonitorState:
 
 
 def dump_monitor_state(memory: MonitorState) -> str:
-    return json.dumps(
-        vars(memory)
-        | {"real": _encode_state(memory.real), "recorded": _encode_state(memory.recorded)},
-        sort_keys=True,
-    )
+    """Return the state as JSON."""
+    encoded = {"real": _encode_state(memory.real), "recorded": _encode_state(memory.recorded)}
+    return json.dumps(vars(memory) | encoded, sort_keys=True)
 
 
 def load_monitor_state(text: str) -> MonitorState:
@@ -54,13 +52,13 @@ def _encode_state(state: HealthState) -> dict[str, Any]:
         "from_nvml": state.from_nvml,
         "slots": state.slots,
         "inventory": state.inventory,
-        "onsets": [(*key, asdict(found)) for key, found in sorted(state.onsets.items())],
+        "onsets": [(*key, asdict(onset)) for key, onset in sorted(state.onsets.items())],
         "events": [(*key, times) for key, times in sorted(state.events.items())],
     }
 
 
 def _decode_state(plain: dict[str, Any]) -> HealthState:
-    onsets = {(name, subject): ConditionOnset(**found) for name, subject, found in plain["onsets"]}
+    onsets = {(name, subject): ConditionOnset(**onset) for name, subject, onset in plain["onsets"]}
     events = {(name, subject): tuple(times) for name, subject, times in plain["events"]}
     return HealthState(
         plain["boot_id"],

@@ -19,28 +19,32 @@ def record_device(config: HealthConfig, seconds: float) -> Iterator[dict[str, An
 
     Polls at least until every probe has had its chance.
     """
-    before: dict[str, Any] = {"hanging_probes": []}
+    previous_values: dict[str, Any] = {"hanging_probes": []}
     began = time.monotonic()
-    at = 0.0
+    elapsed_s = 0.0
     with closing(RealDevice(config.probe_timeout_seconds)) as device:
         while True:
             poll = device.poll(time.time())
-            lines = [line for line in poll.lines or () if _matters(line, config)]
-            yield from ({"at": round(at - line.age_s, 1), "kernel": [line.text]} for line in lines)
-            now = before | _as_frame(device.latest)
-            changes = make_merge_patch(before, now)
+            lines = [line for line in poll.lines or () if _is_read_by_a_rule(line, config)]
+            yield from (
+                {"at": round(elapsed_s - line.age_s, 1), "kernel": [line.text]} for line in lines
+            )
+            values = previous_values | _as_frame(device.latest)
+            changes = make_merge_patch(previous_values, values)
             if changes:
-                yield {"at": round(at, 1), **changes}
-            if at >= seconds and device.complete:
+                yield {"at": round(elapsed_s, 1), **changes}
+            if elapsed_s >= seconds and device.complete:
                 return
-            time.sleep(min(config.poll_seconds, max(0.1, seconds - at)))
-            before, at = now, time.monotonic() - began
+            time.sleep(min(config.poll_seconds, max(0.1, seconds - elapsed_s)))
+            previous_values = values
+            elapsed_s = time.monotonic() - began
 
 
 def _as_frame(reading: signals.ProbeReading) -> dict[str, Any]:
+    """Return a reading in the form that a recording's file has."""
     frame: dict[str, Any] = {
-        name: one[""] if name in WHOLE_NODE else one
-        for name, one in reading.items()
+        name: subjects[""] if name in WHOLE_NODE else subjects
+        for name, subjects in reading.items()
         if name != "probe"
     }
     if "gpu" in frame:
@@ -52,9 +56,9 @@ def _as_frame(reading: signals.ProbeReading) -> dict[str, Any]:
     }
 
 
-def _matters(line: KernelLogLine, config: HealthConfig) -> bool:
-    """Keep only lines that a rule reads. The rest of the log may be private."""
-    signal = signals.parse_log_signal(line.text, ())
+def _is_read_by_a_rule(line: KernelLogLine, config: HealthConfig) -> bool:
+    """Return whether a rule reacts to this line. We record no other, as it may be private."""
+    signal = signals.parse_log_signal(line.text, slots=())
     return any(
         rule.signal == signal.name and passes_all_tests(signal, rule.when)
         for rule in config.rules.values()

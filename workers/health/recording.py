@@ -6,7 +6,6 @@ Pure. docs/reference/node-health.md describes the file.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from functools import reduce
 from typing import Any
 
 from workers.health.signals import ProbeReading
@@ -69,28 +68,26 @@ def play_back_until(recording: Recording, at: float) -> PlaybackState:
     """Return the device ``at`` seconds after the start. After the last frame, it stays as it is."""
     past = [frame for frame in recording.frames if frame.at <= at]
     booted_at = max((frame.at for frame in past if frame.reboot), default=-UPTIME_S)
-    reading = reduce(
-        apply_merge_patch, (frame.changes for frame in (Frame(0), *past)), FrameValues()
-    )
+    reading = apply_merge_patch({}, Frame(at=0).changes)  # every signal, without values
+    lines: list[KernelLogLine] = []
+    hanging_probes: tuple[str, ...] = ()
+    failing_checks: tuple[str, ...] = ()
+    for frame in past:
+        reading = apply_merge_patch(reading, frame.changes)
+        if frame.at >= booted_at:
+            for text in frame.kernel:
+                lines.append(KernelLogLine(number=len(lines), age_s=at - frame.at, text=text))
+        if frame.hanging_probes is not None:
+            hanging_probes = frame.hanging_probes
+        if frame.failing_checks is not None:
+            failing_checks = frame.failing_checks
+    # Unless the recording says otherwise, the driver works and finds all recorded GPUs.
     driver = reading["driver"][""]
-    if not driver.setdefault("error", ""):
+    driver.setdefault("error", "")
+    if not driver["error"]:
         driver.setdefault("gpus", len(reading["gpu"]))
-    logged = [
-        (at - frame.at, text) for frame in past if frame.at >= booted_at for text in frame.kernel
-    ]
-    hanging = next(
-        (frame.hanging_probes for frame in reversed(past) if frame.hanging_probes is not None), ()
-    )
-    failing = next(
-        (frame.failing_checks for frame in reversed(past) if frame.failing_checks is not None), ()
-    )
     return PlaybackState(
-        reading,
-        [KernelLogLine(number, *line) for number, line in enumerate(logged)],
-        str(booted_at),
-        at - booted_at,
-        hanging,
-        failing,
+        reading, lines, str(booted_at), at - booted_at, hanging_probes, failing_checks
     )
 
 

@@ -29,6 +29,7 @@ class HealthSignal:
     values: Mapping[str, Any]
 
     def fill(self, template: str) -> str:
+        """Put the signal's subject and values into a template. A missing one reads "unknown"."""
         return template.format_map(
             defaultdict(lambda: "unknown", self.values, subject=self.subject)
         )
@@ -36,8 +37,9 @@ class HealthSignal:
 
 @dataclass(frozen=True)
 class Rule:
-    """One row of the table: signal → condition → action. docs/reference/node-health.md explains the
-    fields.
+    """Says which signal raises a condition, and what KeepStep then does.
+
+    docs/reference/node-health.md explains the fields.
     """
 
     signal: str
@@ -75,23 +77,31 @@ class HealthConfig:
 
 
 def passes_all_tests(signal: HealthSignal, tests: Mapping[str, ValueTest]) -> bool | None:
-    """Return whether the signal passes all tests; None: that depends on a value that could not be
-    read.
+    """Return whether the signal's values pass all tests.
+
+    Return None if that depends on a value that could not be read.
     """
     results = {
         passes_test(signal.values[name], test) if name in signal.values else None
         for name, test in tests.items()
     }
-    return False if False in results else None if None in results else True
+    if False in results:
+        return False
+    if None in results:
+        return None
+    return True
 
 
 def passes_test(value: Any, test: ValueTest) -> bool:
-    """Apply a test: a value, a list of values, a comparison such as "< 5", or "~ " and a regular
-    expression.
+    """Return whether a value passes a rule's test.
+
+    A test is a value, a list of values, a comparison such as "< 5", or "~ " and a regex.
     """
     if isinstance(test, list):
         return value in test
     sign, _, operand = str(test).partition(" ")
     if sign == "~":
         return re.search(operand, value) is not None
-    return bool(COMPARISONS[sign](value, float(operand)) if sign in COMPARISONS else value == test)
+    if sign in COMPARISONS:
+        return bool(COMPARISONS[sign](value, float(operand)))
+    return bool(value == test)

@@ -12,7 +12,8 @@ from workers.health.rules import HealthSignal
 ProbeReading = dict[str, dict[str, dict[str, Any]]]  # signal: subject: values
 
 
-def _values(numbers: str = "", texts: str = "", flags: str = "") -> dict[str, type]:
+def _declare_values(numbers: str = "", texts: str = "", flags: str = "") -> dict[str, type]:
+    """Return the type of each value of a signal. Each argument has names, separated by spaces."""
     return {
         name: kind
         for names, kind in ((numbers, float), (texts, str), (flags, bool))
@@ -21,12 +22,16 @@ def _values(numbers: str = "", texts: str = "", flags: str = "") -> dict[str, ty
 
 
 SIGNALS = {
-    "host": _values("cpu_percent cpu_steal_percent memory_percent stuck_seconds", "stuck_process"),
-    "link": _values("up errors outages went_down errors_per_minute outages_per_minute", "kind"),
-    "disk": _values("free_mb free_percent free_files", "use mount", "read_only"),
-    "clock": _values("offset_seconds"),
-    "driver": _values("gpus gpus_missing", "error"),
-    "gpu": _values(
+    "host": _declare_values(
+        "cpu_percent cpu_steal_percent memory_percent stuck_seconds", "stuck_process"
+    ),
+    "link": _declare_values(
+        "up errors outages went_down errors_per_minute outages_per_minute", "kind"
+    ),
+    "disk": _declare_values("free_mb free_percent free_files", "use mount", "read_only"),
+    "clock": _declare_values("offset_seconds"),
+    "driver": _declare_values("gpus gpus_missing", "error"),
+    "gpu": _declare_values(
         "busy_percent memory_percent temperature_c temperature_margin_c power_w processes "
         "slowdown_bits recovery_action ecc_uncorrected ecc_uncorrected_per_minute retired_pages "
         "pcie_lanes pcie_lanes_missing pcie_replays pcie_replays_per_minute nvlinks "
@@ -35,9 +40,9 @@ SIGNALS = {
         "hardware_slowdown sram_worn_out remap_pending remap_failed retirement_pending mig "
         "exclusive needs_no_recovery",
     ),
-    "probe": _values("failures timeouts gpus_known", "name error events_error"),
-    "xid": _values("code", "line", "known_gpu"),
-    "kernel": _values(texts="line"),
+    "probe": _declare_values("failures timeouts gpus_known", "name error events_error"),
+    "xid": _declare_values("code", "line", "known_gpu"),
+    "kernel": _declare_values(texts="line"),
 }
 EVENTS = ("xid", "kernel")  # these happen; all other signals are polled
 # Probe: the signals that it reads.
@@ -62,37 +67,36 @@ _XID = re.compile(
 def extract_signals(reading: ProbeReading, slots: Sequence[str]) -> list[HealthSignal]:
     """Return the signals in a reading. ``slots``: see ``gpu_slots``."""
     return [
-        _gpu(subject, values, slots) if name == "gpu" else HealthSignal(name, subject, values)
+        _make_gpu_signal(subject, values, slots)
+        if name == "gpu"
+        else HealthSignal(name, subject, values)
         for name, subjects in reading.items()
         for subject, values in subjects.items()
     ]
 
 
-def _gpu(index: str, values: dict[str, Any], slots: Sequence[str]) -> HealthSignal:
+def _make_gpu_signal(index: str, values: dict[str, Any], slots: Sequence[str]) -> HealthSignal:
+    """Return a GPU's signal, named after its slot, with the values that follow from its reading."""
     slot = slots.index(values["pci"]) if values.get("pci") in slots else index
-    slowed = (
-        {"hardware_slowdown": bool(int(values["slowdown_bits"]) & HARDWARE_SLOWDOWN)}
-        if "slowdown_bits" in values
-        else {}
-    )
-    links = {"nvlinks_missing": 0} if values.get("mig") else {}  # MIG turns NVLink off
-    return HealthSignal(
-        "gpu",
-        f"GPU {slot}",
-        {"error": "", "needs_no_recovery": values.get("recovery_action") == 0}
-        | values
-        | slowed
-        | links,
-    )
+    all_values = {"error": "", "needs_no_recovery": values.get("recovery_action") == 0} | values
+    if "slowdown_bits" in values:
+        all_values["hardware_slowdown"] = bool(int(values["slowdown_bits"]) & HARDWARE_SLOWDOWN)
+    if values.get("mig"):  # MIG turns NVLink off
+        all_values["nvlinks_missing"] = 0
+    return HealthSignal("gpu", f"GPU {slot}", all_values)
 
 
 def gpu_slots(known: Sequence[str], reading: ProbeReading) -> tuple[str, ...]:
-    """Return the PCI address of each GPU, empty if it was never read.
+    """Return the PCI address of each GPU by its number; "" if the address was never read.
 
-    The others keep their numbers when a GPU disappears.
+    We keep the ``known`` slots unless a new GPU appears. So when a GPU disappears, the others keep
+    their numbers.
     """
-    found = [values.get("pci", "") for values in reading.get("gpu", {}).values()]
-    return tuple(found if set(found) - {"", *known} or len(found) > len(known) else known)
+    addresses = [values.get("pci", "") for values in reading.get("gpu", {}).values()]
+    new_addresses = set(addresses) - {"", *known}
+    if new_addresses or len(addresses) > len(known):
+        return tuple(addresses)
+    return tuple(known)
 
 
 def name_gpu(pci: str, slots: Sequence[str]) -> str:
@@ -105,7 +109,8 @@ def parse_log_signal(line: str, slots: Sequence[str]) -> HealthSignal:
     if xid is None:
         return HealthSignal("kernel", "", {"line": line})
     pci = xid[1].lower()
-    may_be_ours = pci in slots or not slots or "" in slots
+    knows_all_gpus = bool(slots) and "" not in slots
+    may_be_ours = pci in slots or not knows_all_gpus
     return HealthSignal(
         "xid", name_gpu(pci, slots), {"code": int(xid[2]), "line": line, "known_gpu": may_be_ours}
     )
@@ -121,30 +126,31 @@ def with_rates(signal: HealthSignal, before: HealthSignal, seconds: float) -> He
         for name in COUNTERS
         if name in signal.values and name in before.values
     }
-    rates = {
-        f"{name}_per_minute": float(f"{max(0, rise) * 60 / max(seconds, 1e-3):.3g}")
-        for name, rise in rises.items()
-    }
+    rates = {}
+    for name, rise in rises.items():
+        per_minute = max(0, rise) * 60 / max(seconds, 1e-3)
+        rates[f"{name}_per_minute"] = float(f"{per_minute:.3g}")  # three significant digits
     return replace(signal, values={**rates, **signal.values})
 
 
 def with_shortfalls(
     signals: Sequence[HealthSignal], inventory: Mapping[str, float]
 ) -> tuple[list[HealthSignal], dict[str, float]]:
-    """Add what each signal lacks compared with the inventory.
+    """Add to each signal how many GPUs, links or lanes it lacks.
 
-    Return the signals and the updated inventory.
+    ``inventory`` has the highest count that the node has ever shown of each. Return the signals and
+    the updated inventory.
     """
-    most = dict(inventory)
+    highest_counts = dict(inventory)
     compared = []
     for signal in signals:
         values = dict(signal.values)
         for name in SHORTFALLS.keys() & values.keys():
             key = inventory_key(SHORTFALLS[name], signal.subject)
-            most[key] = max(most.get(key, 0), values[name])
-            values.setdefault(SHORTFALLS[name], most[key] - values[name])
+            highest_counts[key] = max(highest_counts.get(key, 0), values[name])
+            values.setdefault(SHORTFALLS[name], highest_counts[key] - values[name])
         compared.append(replace(signal, values=values))
-    return compared, most
+    return compared, highest_counts
 
 
 def inventory_key(shortfall: str, subject: str) -> str:

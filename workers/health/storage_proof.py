@@ -35,20 +35,23 @@ class StorageUnusable(Exception):
 
 
 def challenge_peer(url: str, ask: Callable[[str], str | None]) -> str | None:
-    """Return why the other side does not share the storage; None: it does.
+    """Return why the other side does not share the storage; None if it does.
 
-    ``ask`` takes a nonce, and returns that side's ``respond``. Raises StorageUnusable, and what
-    ``ask`` raises.
+    ``ask`` sends a nonce to that side, and returns the result of its ``respond``. Raises
+    StorageUnusable, and what ``ask`` raises.
     """
     nonce = secrets.token_hex(16)
-    question, reply = _names(nonce)
-    _use(_write, url, question)
+    question, reply = _name_files(nonce)
+    _call_storage(_write, url, question)
     try:
-        return ask(nonce) or (None if _use(_exists, url, reply) else OTHER_FILES)
+        their_problem = ask(nonce)
+        if their_problem:
+            return their_problem
+        return None if _call_storage(_exists, url, reply) else OTHER_FILES
     finally:
         with suppress(StorageUnusable):
-            _use(_remove, url, question)
-            _use(_remove, url, reply)
+            _call_storage(_remove, url, question)
+            _call_storage(_remove, url, reply)
 
 
 def respond(url: str, nonce: str) -> str | None:
@@ -56,11 +59,11 @@ def respond(url: str, nonce: str) -> str | None:
 
     Return why that is not possible; None: done. Raises ValueError for a malformed nonce.
     """
-    question, reply = _names(nonce)
+    question, reply = _name_files(nonce)
     try:
-        if not _use(_exists, url, question):
+        if not _call_storage(_exists, url, question):
             return OTHER_FILES
-        _use(_write, url, reply)
+        _call_storage(_write, url, reply)
     except StorageUnusable as error:
         return str(error)
     return None
@@ -79,9 +82,9 @@ def respond_in_child(url: str, nonce: str) -> str | None:
 
 def require_writable(url: str) -> None:
     """Raise StorageUnusable unless the folder exists and takes a file."""
-    name, _ = _names(secrets.token_hex(16))
-    _use(_write, url, name)
-    _use(_remove, url, name)
+    name, _ = _name_files(secrets.token_hex(16))
+    _call_storage(_write, url, name)
+    _call_storage(_remove, url, name)
 
 
 def check_storage(url: str, ask_server: Callable[[str], str | None]) -> str:
@@ -111,12 +114,12 @@ def leave_pledge(url: str) -> Iterator[str]:
     learns nothing.
     """
     secret = secrets.token_hex(16)
-    _use(_write, url, _name_pledge(secret))
+    _call_storage(_write, url, _name_pledge(secret))
     try:
         yield secret
     finally:
         with suppress(StorageUnusable):
-            _use(_remove, url, _name_pledge(secret))
+            _call_storage(_remove, url, _name_pledge(secret))
 
 
 def check_pledge(url: str, secret: str) -> str:
@@ -124,7 +127,7 @@ def check_pledge(url: str, secret: str) -> str:
 
     Raises AdmissionError, StorageUnusable.
     """
-    if not _use(_is_file, url, _name_pledge(secret)):
+    if not _call_storage(_is_file, url, _name_pledge(secret)):
         raise build_not_shared_error(url, OTHER_FILES)
     return f"the machine can write in {url}"
 
@@ -146,13 +149,15 @@ def build_not_shared_error(url: str, why: str) -> AdmissionError:
     return AdmissionError(f"the storage {url} is not shared with this machine ({why})", remedy)
 
 
-def _names(nonce: str) -> tuple[str, str]:
+def _name_files(nonce: str) -> tuple[str, str]:
+    """Return the names of a proof's two files: the question and the reply."""
     if not re.fullmatch(NONCE_PATTERN, nonce):
         raise ValueError("a nonce has 32 hexadecimal digits")
     return f".check-{nonce}", f".check-{nonce}-reply"
 
 
-def _use(function: Callable[[str, str], T], url: str, name: str) -> T:
+def _call_storage(function: Callable[[str, str], T], url: str, name: str) -> T:
+    """Call ``function(url, name)`` with a time limit. Any error becomes StorageUnusable."""
     try:
         return _calls.wait(function, url, name, limit_s=ANSWER_S)
     except Exception as error:  # each kind of storage has its own errors
@@ -173,7 +178,10 @@ def _exists(url: str, name: str) -> bool:
 
 
 def _is_file(url: str, name: str) -> bool:
-    """A folder proves less, because a job can name one as its ``checkpoint.storage``."""
+    """Return whether ``name`` exists, and is no folder.
+
+    A folder proves less, because a job can name one as its ``checkpoint.storage``.
+    """
     return _exists(url, name) and name not in open_folder(url).folders()
 
 

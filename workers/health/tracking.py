@@ -9,8 +9,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import TypeVar
 
 from workers.contract.health import Condition, ConditionStatus, HealthAction, Severity
 from workers.health import signals
@@ -29,6 +30,7 @@ SEVERITIES = {
 } | dict.fromkeys(BLOCKING, Severity.CRITICAL)
 HealthRules = Mapping[str, Rule]
 ConditionKey = tuple[str, str]  # condition type, subject
+_Value = TypeVar("_Value")
 
 
 @dataclass(frozen=True)
@@ -63,65 +65,83 @@ class ConditionOnset:
     reason: str
     message: str
     evidence: str
-    unknown: bool = False
+    unknown: bool = False  # we cannot read its signal at the moment
 
 
 @dataclass(frozen=True)
 class HealthState:
-    """What is known about a node.
+    """What is known about a node. Most fields are keyed by a condition's type and subject.
 
     The last two fields change with every poll, so they are not stored.
     """
 
     boot_id: str = ""
     last_line: int | None = None  # lines up to this number are dealt with
-    slots: tuple[str, ...] = ()
+    slots: tuple[str, ...] = ()  # the PCI address of each GPU
+    # The most GPUs, links and lanes that the node has ever had.
     inventory: dict[str, float] = field(default_factory=dict)
+    # The conditions that hold now.
     onsets: dict[ConditionKey, ConditionOnset] = field(default_factory=dict)
-    # Times within the rule's window.
+    # When the kernel log met a rule, as far as that is within the rule's window.
     events: dict[ConditionKey, tuple[float, ...]] = field(default_factory=dict)
-    # By GPU and XID: the uptime of its last event.
+    # For each GPU and XID: the uptime at which NVML last reported it.
     from_nvml: dict[str, float] = field(default_factory=dict)
     # Polls in a row that speak for beginning or ending a condition.
     streaks: dict[ConditionKey, int] = field(default_factory=dict)
-    # By signal and subject, with the uptime then.
+    # The last values of each signal and subject, with the uptime at that poll.
     previous: dict[ConditionKey, tuple[HealthSignal, float]] = field(default_factory=dict)
 
 
 def apply_poll(state: HealthState, poll: HealthPoll, rules: HealthRules) -> HealthState:
-    """Return the state after a poll."""
+    """Return the state after a poll, in which conditions may have begun or ended."""
     if poll.boot_id != state.boot_id:
         state = _apply_reboot(state, poll.boot_id, rules)
-    state, polled = _derive(state, poll)
+    state, polled_signals = _derive_signals(state, poll)
     state = _follow_log(state, poll, rules)
-    onsets = {key: found for key, found in state.onsets.items() if key[0] in rules}
+    onsets = _keep_types(state.onsets, rules)  # the operator may have removed a rule
     streaks = dict(state.streaks)
     for name, rule in rules.items():
-        held = [subject for kind, subject in onsets if kind == name]
+        subjects_with_condition = [subject for kind, subject in onsets if kind == name]
+        # If NVML answers with an error, there is a reading of the driver, but none of the GPUs.
+        driver_hides_gpus = rule.signal == "gpu" and "driver" in poll.reading
         if rule.signal in poll.reading:
-            seen = {signal.subject: signal for signal in polled if signal.name == rule.signal}
-            for subject in {*seen, *held, *(subject for kind, subject in streaks if kind == name)}:
-                key = (name, subject)
-                found, streaks[key] = _step(
-                    rule, onsets.pop(key, None), streaks.get(key, 0), seen.get(subject), poll
-                )
-                onsets |= {key: found} if found else {}
-        elif rule.signal in poll.unreadable or (rule.signal == "gpu" and "driver" in poll.reading):
-            # Or NVML answered with an error.
-            streaks = {key: polls for key, polls in streaks.items() if key[0] != name}
-            onsets |= {
-                (name, subject): replace(onsets[name, subject], unknown=rule.latch == "no")
-                for subject in held
+            by_subject = {
+                signal.subject: signal for signal in polled_signals if signal.name == rule.signal
             }
-    return replace(
-        state, onsets=onsets, streaks={key: polls for key, polls in streaks.items() if polls}
-    )
+            subjects_with_streak = [subject for kind, subject in streaks if kind == name]
+            for subject in {*by_subject, *subjects_with_condition, *subjects_with_streak}:
+                key = (name, subject)
+                onset, streak = _advance_condition(
+                    rule, onsets.pop(key, None), streaks.get(key, 0), by_subject.get(subject), poll
+                )
+                streaks[key] = streak
+                if onset:
+                    onsets[key] = onset
+        elif rule.signal in poll.unreadable or driver_hides_gpus:
+            # Its streaks start over. Its conditions stay, but only latched ones are certain.
+            streaks = {
+                (kind, subject): polls for (kind, subject), polls in streaks.items() if kind != name
+            }
+            for subject in subjects_with_condition:
+                onsets[name, subject] = replace(onsets[name, subject], unknown=rule.latch == "no")
+    running_streaks = {key: polls for key, polls in streaks.items() if polls}
+    return replace(state, onsets=onsets, streaks=running_streaks)
+
+
+def _keep_types(
+    entries: Mapping[ConditionKey, _Value], condition_types: Container[str]
+) -> dict[ConditionKey, _Value]:
+    """Return the entries that belong to these types of condition."""
+    return {
+        (kind, subject): value
+        for (kind, subject), value in entries.items()
+        if kind in condition_types
+    }
 
 
 def _apply_reboot(state: HealthState, boot_id: str, rules: HealthRules) -> HealthState:
     """End what a reboot cures. Polled conditions stay until their signals are good."""
-    kept = {name for name, rule in rules.items() if rule.latch != "until_reboot"}
-    onsets = {key: found for key, found in state.onsets.items() if key[0] in kept}
+    lasting_types = {name for name, rule in rules.items() if rule.latch != "until_reboot"}
     # On a node that we know, every line of the new boot is news.
     last_line = -1 if state.boot_id else None
     return HealthState(
@@ -129,157 +149,204 @@ def _apply_reboot(state: HealthState, boot_id: str, rules: HealthRules) -> Healt
         last_line,
         state.slots,
         state.inventory,
-        onsets,
-        {key: at for key, at in state.events.items() if key[0] in kept},
+        onsets=_keep_types(state.onsets, lasting_types),
+        events=_keep_types(state.events, lasting_types),
     )
 
 
-def _derive(state: HealthState, poll: HealthPoll) -> tuple[HealthState, list[HealthSignal]]:
-    """Return the polled signals, with the values that depend on earlier polls."""
+def _derive_signals(state: HealthState, poll: HealthPoll) -> tuple[HealthState, list[HealthSignal]]:
+    """Return the updated state, and the polled signals with their rates and shortfalls.
+
+    Those values depend on earlier polls, which the state remembers.
+    """
     state = renumber_gpus(state, signals.gpu_slots(state.slots, poll.reading))
     previous = dict(state.previous)
-    rated = []
+    with_rates = []
     for signal in signals.extract_signals(poll.reading, state.slots):
-        before, uptime_s = previous.get((signal.name, signal.subject), (None, 0.0))
-        rated.append(
-            signal
-            if before is None
-            else signals.with_rates(signal, before, poll.uptime_s - uptime_s)
-        )
-        previous[signal.name, signal.subject] = (signal, poll.uptime_s)
-    compared, inventory = signals.with_shortfalls(rated, state.inventory)
-    return replace(state, inventory=inventory, previous=previous), compared
+        key = (signal.name, signal.subject)
+        if key in previous:
+            earlier_signal, earlier_uptime_s = previous[key]
+            elapsed_s = poll.uptime_s - earlier_uptime_s
+            with_rates.append(signals.with_rates(signal, earlier_signal, elapsed_s))
+        else:
+            with_rates.append(signal)
+        previous[key] = (signal, poll.uptime_s)
+    with_shortfalls, inventory = signals.with_shortfalls(with_rates, state.inventory)
+    return replace(state, inventory=inventory, previous=previous), with_shortfalls
 
 
 def renumber_gpus(state: HealthState, slots: tuple[str, ...]) -> HealthState:
-    """Return the state for other ``slots``, such as a new pod's.
+    """Return the state for a node whose GPUs have other numbers, as in a new pod.
 
-    What we know about a GPU follows its PCI address.
+    ``slots`` has the PCI address of each GPU. What we know about a GPU follows its address.
     """
     if slots == state.slots:
         return state
-    names = {
+    new_names = {
         signals.name_gpu(pci, state.slots): signals.name_gpu(pci, slots)
         for pci in (*state.slots, *slots)
         if pci
     }
 
-    def move(key: ConditionKey) -> ConditionKey:
-        return key[0], names.get(key[1], key[1])
+    def rename(key: ConditionKey) -> ConditionKey:
+        kind, subject = key
+        return kind, new_names.get(subject, subject)
 
-    keys = {
+    new_inventory_keys = {
         signals.inventory_key(shortfall, old): signals.inventory_key(shortfall, new)
         for shortfall in signals.SHORTFALLS.values()
-        for old, new in names.items()
+        for old, new in new_names.items()
     }
+    onsets = {}
+    for (kind, subject), onset in state.onsets.items():
+        new_subject = new_names.get(subject, subject)
+        message = onset.message.replace(subject, new_subject)
+        onsets[kind, new_subject] = replace(onset, message=message)
     return replace(
         state,
         slots=slots,
-        inventory={keys.get(key, key): most for key, most in state.inventory.items()},
-        onsets={
-            move(key): replace(one, message=one.message.replace(key[1], move(key)[1]))
-            for key, one in state.onsets.items()
+        inventory={
+            new_inventory_keys.get(key, key): count for key, count in state.inventory.items()
         },
-        events={move(key): times for key, times in state.events.items()},
-        streaks={move(key): polls for key, polls in state.streaks.items()},
-        previous={move(key): before for key, before in state.previous.items()},
+        onsets=onsets,
+        events={rename(key): times for key, times in state.events.items()},
+        streaks={rename(key): polls for key, polls in state.streaks.items()},
+        previous={rename(key): earlier for key, earlier in state.previous.items()},
     )
 
 
-def _step(
+def _advance_condition(
     rule: Rule,
-    found: ConditionOnset | None,
+    onset: ConditionOnset | None,
     streak: int,
     signal: HealthSignal | None,
     poll: HealthPoll,
 ) -> tuple[ConditionOnset | None, int]:
-    """Return the onset and the streak of one rule for one subject.
+    """Apply one poll to one rule and subject. Return the new onset and the new streak.
 
+    ``onset``: None while the condition does not hold.
+    ``streak``: how many polls in a row have spoken for changing that.
     ``signal``: None if the subject is gone.
     """
-    if found is None:
+    if onset is None:
         if signal is None or not passes_all_tests(signal, rule.when):
             return None, 0
-        begins = streak + 1 >= rule.polls and poll.uptime_s >= rule.quiet_seconds
-        return (_onset(rule, signal, poll.now), 0) if begins else (None, streak + 1)
-    if rule.latch != "no":
-        return found, 0
-    holds = signal is not None and (
+        is_long_after_boot = poll.uptime_s >= rule.quiet_seconds
+        if streak + 1 >= rule.polls and is_long_after_boot:
+            return _make_onset(rule, signal, poll.now), 0
+        return None, streak + 1
+    if rule.latch != "no":  # only a reboot or an operator ends it
+        return onset, 0
+    # This is None if a value that the rule tests could not be read.
+    still_holds = signal is not None and (
         passes_all_tests(signal, rule.when)
         or passes_all_tests(signal, rule.stays_while or rule.when)
     )
-    if holds is not False:
-        return replace(found, unknown=holds is None), 0
-    return (None, 0) if streak + 1 >= GOOD_POLLS else (found, streak + 1)
+    if still_holds is not False:
+        return replace(onset, unknown=still_holds is None), 0
+    if streak + 1 >= GOOD_POLLS:
+        return None, 0
+    return onset, streak + 1
 
 
 def _follow_log(state: HealthState, poll: HealthPoll, rules: HealthRules) -> HealthState:
     """Count new lines of the kernel log, and end conditions whose lines have left their window."""
-    windows = {name: rule.window_seconds for name, rule in rules.items()}
+    windows_s = {name: rule.window_seconds for name, rule in rules.items()}
     events = {
-        key: tuple(at for at in times if poll.now - at < windows.get(key[0], 0))
-        for key, times in state.events.items()
+        (name, subject): tuple(at for at in times if poll.now - at < windows_s.get(name, 0))
+        for (name, subject), times in state.events.items()
     }
     onsets = dict(state.onsets)
     last_line = state.last_line
-    lines = poll.lines or ()
-    if last_line is None and poll.lines is not None:
-        last_line = max((line.number for line in lines if line.age_s > OLD_LINE_S), default=-1)
-    unread = (line for line in lines if last_line is not None and line.number > last_line)
-    new = {line.text: line.number for line in unread if not _came_from_nvml(line, state, poll)}
-    state = replace(
-        state,
-        from_nvml=state.from_nvml | {_xid_key(text): poll.uptime_s for text in poll.xid_events},
-    )
-    for text, number in (*new.items(), *((text, None) for text in poll.xid_events)):
+    if last_line is None and poll.lines is not None:  # we see this log for the first time
+        last_line = max((line.number for line in poll.lines if line.age_s > OLD_LINE_S), default=-1)
+    for text, line_number in _list_new_messages(state, poll, last_line):
         signal = signals.parse_log_signal(text, state.slots)
-        for name, rule in _rules_for(signal, rules).items():
+        for name, rule in _find_rules_met_by(signal, rules).items():
             key = (name, signal.subject)
-            last_line = last_line if number is None else max(number, last_line or 0)
+            if line_number is not None:
+                last_line = max(line_number, last_line or 0)
             times = events.get(key, ())
-            if not times or poll.now - times[-1] >= BURST_S:
-                times = events[key] = (*times, poll.now)[-rule.count :]
+            is_new_event = not times or poll.now - times[-1] >= BURST_S
+            if is_new_event:
+                times = (*times, poll.now)[-rule.count :]
+                events[key] = times
             if len(times) >= rule.count:
-                onsets.setdefault(key, _onset(rule, signal, poll.now))
-    expiring = {
+                onsets.setdefault(key, _make_onset(rule, signal, poll.now))
+    reported_by_nvml = {_xid_key(text): poll.uptime_s for text in poll.xid_events}
+    return replace(
+        state,
+        last_line=last_line,
+        onsets=_drop_expired_onsets(onsets, events, rules),
+        events={key: times for key, times in events.items() if times},
+        from_nvml=state.from_nvml | reported_by_nvml,
+    )
+
+
+def _list_new_messages(
+    state: HealthState, poll: HealthPoll, last_line: int | None
+) -> list[tuple[str, int | None]]:
+    """Return each new text of the kernel log with its last line number, then NVML's new XIDs.
+
+    Those have no line number.
+    """
+    number_by_text = {}
+    for line in poll.lines or ():
+        is_unread = last_line is not None and line.number > last_line
+        if is_unread and not _came_from_nvml(line, state, poll):
+            number_by_text[line.text] = line.number
+    return [*number_by_text.items(), *((text, None) for text in poll.xid_events)]
+
+
+def _drop_expired_onsets(
+    onsets: Mapping[ConditionKey, ConditionOnset],
+    events: Mapping[ConditionKey, tuple[float, ...]],
+    rules: HealthRules,
+) -> dict[ConditionKey, ConditionOnset]:
+    """Leave out the conditions from the log that have too few events left, unless they latch."""
+    needed_events = {
         name: rule.count
         for name, rule in rules.items()
         if rule.signal in EVENTS and rule.latch == "no"
     }
-    onsets = {
-        key: found
-        for key, found in onsets.items()
-        if len(events.get(key, ())) >= expiring.get(key[0], 0)
+    return {
+        (name, subject): onset
+        for (name, subject), onset in onsets.items()
+        if len(events.get((name, subject), ())) >= needed_events.get(name, 0)
     }
-    return replace(
-        state,
-        last_line=last_line,
-        onsets=onsets,
-        events={key: times for key, times in events.items() if times},
-    )
 
 
 def _came_from_nvml(line: KernelLogLine, state: HealthState, poll: HealthPoll) -> bool:
-    reported_at = state.from_nvml.get(_xid_key(line.text)) if state.from_nvml else None
-    return reported_at is not None and poll.uptime_s - line.age_s <= reported_at
+    """Return whether we have already counted this line's XID, as an event from NVML."""
+    if not state.from_nvml:
+        return False
+    reported_at = state.from_nvml.get(_xid_key(line.text))
+    logged_at = poll.uptime_s - line.age_s
+    return reported_at is not None and logged_at <= reported_at
 
 
 def _xid_key(text: str) -> str:
-    signal = signals.parse_log_signal(text, ())
+    """Return the key of ``HealthState.from_nvml`` for a line: its GPU's address and its XID."""
+    signal = signals.parse_log_signal(text, slots=())
     return f"{signal.subject}: {signal.values.get('code')}"
 
 
-def _rules_for(signal: HealthSignal, rules: HealthRules) -> HealthRules:
+def _find_rules_met_by(signal: HealthSignal, rules: HealthRules) -> HealthRules:
+    """Return the rules that a line of the log meets.
+
+    A fallback rule counts only if no other enforced rule explains the line.
+    """
     met = {
         name: rule
         for name, rule in rules.items()
         if rule.signal == signal.name and passes_all_tests(signal, rule.when)
     }
-    explained = any(rule.enforce and not rule.fallback for rule in met.values())
-    return {name: rule for name, rule in met.items() if not (rule.fallback and explained)}
+    is_explained = any(rule.enforce and not rule.fallback for rule in met.values())
+    return {name: rule for name, rule in met.items() if not (rule.fallback and is_explained)}
 
 
-def _onset(rule: Rule, signal: HealthSignal, now: float) -> ConditionOnset:
+def _make_onset(rule: Rule, signal: HealthSignal, now: float) -> ConditionOnset:
+    """Begin a condition. Its evidence is the line of the log, or else the tested values."""
     values = " ".join(
         f"{name}={signal.values[name]}"
         for name in (*rule.when, "pci", "uuid")
@@ -300,18 +367,21 @@ def clear_conditions(
 
     If one was about missing hardware, the node as it is now becomes the standard.
     """
-    ended = {key for key in state.onsets if condition_type in (None, key[0])}
-    accepted = {
-        signals.inventory_key(value, subject)
+    ended = {(name, subject) for name, subject in state.onsets if condition_type in (None, name)}
+    inventory_to_forget = {
+        signals.inventory_key(tested_value, subject)
         for name, subject in ended
         if name in rules
-        for value in rules[name].when
+        for tested_value in rules[name].when
     }
+    accepts_missing_gpus = signals.inventory_key("gpus_missing", "") in inventory_to_forget
     return replace(
         state,
-        slots=() if signals.inventory_key("gpus_missing", "") in accepted else state.slots,
-        inventory={key: most for key, most in state.inventory.items() if key not in accepted},
-        onsets={key: found for key, found in state.onsets.items() if key not in ended},
+        slots=() if accepts_missing_gpus else state.slots,
+        inventory={
+            key: count for key, count in state.inventory.items() if key not in inventory_to_forget
+        },
+        onsets={key: onset for key, onset in state.onsets.items() if key not in ended},
         events={key: times for key, times in state.events.items() if key not in ended},
         streaks={key: polls for key, polls in state.streaks.items() if key not in ended},
     )
@@ -322,45 +392,39 @@ def list_conditions(state: HealthState, rules: HealthRules) -> list[Condition]:
 
     If the driver names a recovery action for a GPU, it decides about that GPU's XIDs.
     """
-    held = [
-        (name, subject, found, rules[name])
-        for (name, subject), found in sorted(state.onsets.items())
-        if name in rules
-    ]
-    overruling = {
-        subject: rule
-        for _, subject, _, rule in sorted(held, key=lambda one: one[2].since)
-        if rule.overrules and rule.enforce
-    }
-    listed = []
-    for name, subject, found, rule in held:
-        deciding = overruling.get(subject, rule) if rule.signal == "xid" else rule
-        status = ConditionStatus.UNKNOWN if found.unknown else ConditionStatus.TRUE
-        action = deciding.action if rule.enforce else HealthAction.RECORD
-        listed.append(
+    onsets = dict(sorted(_keep_types(state.onsets, rules).items()))
+    overruling = {}  # for each GPU, the newest rule that decides about its XIDs
+    for name, subject in sorted(onsets, key=lambda key: onsets[key].since):
+        if rules[name].overrules and rules[name].enforce:
+            overruling[subject] = rules[name]
+    conditions = []
+    for (name, subject), onset in onsets.items():
+        rule = rules[name]
+        deciding_rule = overruling.get(subject, rule) if rule.signal == "xid" else rule
+        status = ConditionStatus.UNKNOWN if onset.unknown else ConditionStatus.TRUE
+        action = deciding_rule.action if rule.enforce else HealthAction.RECORD
+        conditions.append(
             Condition(
                 name,
                 subject,
                 status,
-                found.reason or name,
-                found.message,
-                found.since,
+                onset.reason or name,
+                onset.message,
+                onset.since,
                 SEVERITIES[action],
                 action,
-                deciding.remedy,
-                found.evidence,
+                deciding_rule.remedy,
+                onset.evidence,
                 latched=rule.latch != "no",
             )
         )
-    return listed
+    return conditions
 
 
 def has_pending_fault(state: HealthState, rules: HealthRules) -> bool:
     """Return whether a signal is bad that will take the node out if it lasts."""
-    return any(
-        rules[key[0]].enforce and rules[key[0]].action in BLOCKING
-        for key in state.streaks.keys() - state.onsets.keys()
-    )
+    about_to_begin = state.streaks.keys() - state.onsets.keys()
+    return any(rules[name].enforce and rules[name].action in BLOCKING for name, _ in about_to_begin)
 
 
 def make_warning(condition_type: str, message: str, since: float, remedy: str) -> Condition:

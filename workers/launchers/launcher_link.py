@@ -36,6 +36,7 @@ from workers.system.processes import AGENT_MARK
 def _start_cold(
     runtime: PreparedRuntime, link: socket.socket, request: StartLauncher
 ) -> subprocess.Popen[bytes]:
+    """Start a launcher in a new interpreter. ``link`` is its end of the agent's socket."""
     with open(request.errors, "ab") as log:
         return subprocess.Popen(
             runtime.command(*launcher_arguments(link.fileno(), Path(request.config))),
@@ -109,7 +110,8 @@ class LauncherLink:
             str(files.launcher_config()),
             str(files.launcher_output()),
         )
-        self.process = self.not_warm = None
+        self.process = None
+        self.not_warm = None
         if warm is None or warm.runtime != runtime:
             with theirs:
                 self.process = _start_cold(runtime, theirs, request)
@@ -123,12 +125,13 @@ class LauncherLink:
     async def _start_warm(
         self, warm: WarmLauncher, theirs: socket.socket, request: StartLauncher, project: str
     ) -> None:
+        """Fork the launcher from ``warm``. If that fails, start it in a new interpreter."""
         try:
             self.process = await warm.fork(theirs, request, project)
             self.not_warm = self.process.not_warm
         except WarmStartError as reason:
             self.not_warm = str(reason)
-            # Counts as an exit; the next start is cold and raises it.
+            # An error here looks like an exit. The next start is cold, and raises that error.
             with contextlib.suppress(OSError):
                 self.process = _start_cold(warm.runtime, theirs, request)
 
@@ -140,13 +143,15 @@ class LauncherLink:
         if self._socket is None:
             raise ConnectionError("the launcher has exited")
         message = encode_message(order)
-        # The socket is full: many large orders while it forks the first rank.
-        if self._unsent or not self._send(message, fds):
+        # The socket fills up if many large orders arrive while the launcher forks the first rank.
+        # We queue copies of the descriptors, because the caller closes its own.
+        if self._unsent or not self._try_send(message, fds):
             if not self._unsent:
-                asyncio.get_running_loop().add_writer(self._socket.fileno(), self._send_more)
+                asyncio.get_running_loop().add_writer(self._socket.fileno(), self._send_queued)
             self._unsent.append((message, tuple(map(os.dup, fds))))
 
-    def _send(self, message: bytes, fds: tuple[int, ...]) -> bool:
+    def _try_send(self, message: bytes, fds: tuple[int, ...]) -> bool:
+        """Send a message without waiting. Return False only if the socket is full."""
         assert self._socket is not None
         try:
             socket.send_fds(self._socket, [message], list(fds))
@@ -156,10 +161,14 @@ class LauncherLink:
             return True
         return True
 
-    def _send_more(self) -> None:
+    def _send_queued(self) -> None:
         assert self._socket is not None
-        while self._unsent and self._send(*self._unsent[0]):
-            for fd in self._unsent.popleft()[1]:
+        while self._unsent:
+            message, fds = self._unsent[0]
+            if not self._try_send(message, fds):
+                break
+            self._unsent.popleft()
+            for fd in fds:
                 os.close(fd)
         if not self._unsent:
             asyncio.get_running_loop().remove_writer(self._socket.fileno())
@@ -174,7 +183,9 @@ class LauncherLink:
         process.kill()
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._closed.wait(), wait_s)
-        return [process.pid] if self.is_open and self.process is process else []
+        # If the link is open for another process, the next launcher has already started.
+        is_stuck = self.is_open and self.process is process
+        return [process.pid] if is_stuck else []
 
     def close(self) -> None:
         """Close the socket, which makes the launcher end itself and its children.
@@ -191,6 +202,7 @@ class LauncherLink:
             self.process.wait()
 
     def _receive(self) -> None:
+        """Pass on all reports that have arrived. At the end of the stream, report the exit."""
         while self._socket is not None:
             try:
                 data = self._socket.recv(MESSAGE_BYTES)
@@ -210,8 +222,9 @@ class LauncherLink:
         if self._socket is not None:
             asyncio.get_running_loop().remove_reader(self._socket.fileno())
             asyncio.get_running_loop().remove_writer(self._socket.fileno())
-            for fd in [fd for _, fds in self._unsent for fd in fds]:
-                os.close(fd)
+            for _, fds in self._unsent:
+                for fd in fds:
+                    os.close(fd)
             self._unsent.clear()
             self._socket.close()
             self._socket = None

@@ -52,7 +52,7 @@ def node_environment(
 
     ``base``: that of a Ray worker.
     """
-    env = {k: v for k, v in base.items() if not k.startswith(_REMOVED_PREFIXES)}
+    env = {name: value for name, value in base.items() if not name.startswith(_REMOVED_PREFIXES)}
     if CLUSTER_MARK in base:
         env[CLUSTER_MARK] = base[CLUSTER_MARK]
     if JOBS_HOME in base:
@@ -62,10 +62,10 @@ def node_environment(
     # So that a set of strings has the same order on every node and after every restart.
     env.setdefault("PYTHONHASHSEED", "0")
     env = NUMBERING | env
-    for row in FRAMEWORKS.values():
-        env.update(row.environment)
+    for framework in FRAMEWORKS.values():
+        env.update(framework.environment)
     env.update(runtime.env)
-    env["PATH"] = _with_folder(env.get("PATH", os.defpath), os.path.dirname(runtime.python))
+    env["PATH"] = _add_to_path(env.get("PATH", os.defpath), os.path.dirname(runtime.python))
     return env
 
 
@@ -80,9 +80,10 @@ def launcher_environment(
 ) -> dict[str, str]:
     """Return the environment of the launcher, which all processes of the node inherit.
 
+    ``base``: the environment of a Ray worker.
     ``mark``: see ``processes.node_mark``.
-    ``interface``: the network interface with the node's address. ``nccl_file``: a configuration
-    file names NCCL's interface.
+    ``interface``: the network interface with the node's address.
+    ``nccl_file``: whether a configuration file names NCCL's interface.
     """
     env = node_environment(base, runtime)
     env["OMP_NUM_THREADS"] = str(
@@ -104,9 +105,10 @@ def launcher_environment(
     return env
 
 
-def _with_folder(path: str, folder: str) -> str:
-    """Add the interpreter's folder to PATH, as in an activated environment, so that ``torchrun``
-    and ``python`` match it.
+def _add_to_path(path: str, folder: str) -> str:
+    """Put the interpreter's folder at the front of PATH, unless it is already on it.
+
+    Then ``torchrun`` and ``python`` match the interpreter, as in an activated environment.
     """
     return path if folder in path.split(os.pathsep) else os.pathsep.join((folder, path))
 
@@ -122,7 +124,9 @@ def rank_environment(
 ) -> dict[str, str]:
     """Return the variables that a rank gets in addition to the launcher's.
 
-    ``position``: of its node among the active nodes.
+    ``position``: the place of its node among the active nodes.
+    ``saved``: the folder for the script's own checkpoints.
+    ``staged``: the name of the checkpoint in shared memory that it restores, if any.
     """
     rank = position * spec.resources.processes_per_node + local_rank
     config = _rank_config(spec, rank, local_rank, order, shm, staged)
@@ -131,12 +135,9 @@ def rank_environment(
         "KEEPSTEP_CHECKPOINT_DIR": saved,
     }
     # GPUs tune their kernels together, and may deadlock if only some nodes find a function in the
-    # cache.
-    if (
-        local_path(spec.storage_url)
-        or not spec.resources.gpus_per_node
-        or spec.resources.nodes == 1
-    ):
+    # cache. So they get one only if all nodes see the same.
+    nodes_share_cache = local_path(spec.storage_url) or spec.resources.nodes == 1
+    if nodes_share_cache or not spec.resources.gpus_per_node:
         env["KEEPSTEP_CACHE_DIR"] = os.path.join(os.path.dirname(saved), "cache")
     torchrun = {
         name: env[f"KEEPSTEP_{name}"]
@@ -144,99 +145,99 @@ def rank_environment(
     }
     torchrun |= _torchrun_variables(spec, position, rank, order)
     env[TORCHRUN_VARIABLE] = json.dumps(torchrun)
-    if (
-        find_strategy(spec.framework, spec.strategy).always_distributed
-        or spec.world_size > 1
-        or spec.resources.nodes > len(spec.nodes)
-    ):
+    strategy = find_strategy(spec.framework, spec.strategy)
+    has_shrunk = len(spec.nodes) < spec.resources.nodes
+    is_distributed = strategy.always_distributed or spec.world_size > 1 or has_shrunk
+    if is_distributed:
         env |= torchrun | _accelerate_variables(spec)
-    peer_variables = find_strategy(spec.framework, spec.strategy).peer_variables
-    if peer_variables:
-        env |= peer_variables(order.peers, rank, spec.roles)
+    if strategy.peer_variables:
+        env |= strategy.peer_variables(order.peers, rank, spec.roles)
     return env
 
 
 def expand_for_rank(
-    of_job: Mapping[str, str], of_node: Mapping[str, str], of_rank: Mapping[str, str]
+    job_env: Mapping[str, str], node_variables: Mapping[str, str], rank_variables: Mapping[str, str]
 ) -> VariableExpansion:
-    """Expand the job's ``env``.
+    """Expand the references in the job's ``env`` with the variables of a node and a rank.
 
-    It cannot copy KeepStep's private variables, because ``exec`` would get the copies.
+    It cannot copy KeepStep's private variables, because ``keepstep exec`` would get the copies.
     """
     public = {
         name: value
-        for name, value in of_rank.items()
+        for name, value in rank_variables.items()
         if not (name in _RANK_ONLY and name.startswith("KEEPSTEP_"))
     }
-    return VariableExpansion(of_job, {**of_node, **public})
+    return VariableExpansion(job_env, {**node_variables, **public})
 
 
-def exec_environment(of_rank: Mapping[str, str]) -> dict[str, str]:
+def exec_environment(rank_variables: Mapping[str, str]) -> dict[str, str]:
     """Return the variables of a rank that a command beside it gets."""
-    return {name: value for name, value in of_rank.items() if name not in _RANK_ONLY}
+    return {name: value for name, value in rank_variables.items() if name not in _RANK_ONLY}
 
 
 def _rank_config(
     spec: GroupSpec, rank: int, local_rank: int, order: LaunchOrder, shm: str, staged: str | None
 ) -> RankConfig:
+    """Return all that KeepStep's code in a rank needs to know about its job and its place."""
     per_node = spec.resources.processes_per_node
     role = spec.role_of(rank)
     restore = order.restore
     # Training ranks do not count the serving ones.
-    size = spec.processes if is_serving_role(role) else spec.world_size
-    every = spec.checkpoint.every_steps
+    world_size = spec.processes if is_serving_role(role) else spec.world_size
+    checkpoint_every = spec.checkpoint.every_steps
     snapshot_every = spec.checkpoint.snapshot_every_steps
     folders = _source_folders(spec, restore.step)
+    # The rank gets this only if there is a state to restore.
     restore_from = RestoreConfig(
         restore.step, str(restore.source), staged, restore.world_size, folders, restore.newest_step
     )
     return RankConfig(
-        place=RankPosition(rank, size, local_rank, min(per_node, size), order.generation),
+        place=RankPosition(
+            rank, world_size, local_rank, min(per_node, world_size), order.generation
+        ),
         framework=spec.framework,
         strategy=spec.strategy,
         devices=spec.resources.devices_per_node,
         shm=Path(shm),
-        every_steps=None if every == "auto" else every,
+        every_steps=None if checkpoint_every == "auto" else checkpoint_every,
         snapshot_every=None if snapshot_every == "auto" else snapshot_every,
         restore=None if restore.source == Source.NONE else restore_from,
         store_secret=order.store_secret,
         trial=spec.trial,
         stop_at=spec.stop_at,
         neighbor=order.neighbors[0] if order.neighbors else None,
-        full_world_size=size if role else spec.resources.nodes * per_node,
+        full_world_size=world_size if role else spec.resources.nodes * per_node,
         role=role,
-        unprotected=every is None and spec.checkpoint.every_seconds is None,
-        min_protection=_demand_of_ranks(spec),
+        unprotected=checkpoint_every is None and spec.checkpoint.every_seconds is None,
+        min_protection=_required_rank_protection(spec),
         verifies=spec.restart.verification != "skip",
     )
 
 
-def _demand_of_ranks(spec: GroupSpec) -> ProtectionLevel:
-    """Return the level that ranks must reach themselves.
-
-    With ``restart.resume``, the job has its own checkpoints in any case.
-    """
-    demanded = ProtectionLevel(spec.restart.min_protection)
-    return (
-        ProtectionLevel.NONE
-        if spec.restart.resume and demanded is ProtectionLevel.OWN_CHECKPOINTS
-        else demanded
-    )
+def _required_rank_protection(spec: GroupSpec) -> ProtectionLevel:
+    """Return the level of protection that ranks must reach themselves."""
+    required = ProtectionLevel(spec.restart.min_protection)
+    if spec.restart.resume and required is ProtectionLevel.OWN_CHECKPOINTS:
+        return ProtectionLevel.NONE  # with ``restart.resume``, the job has those in any case
+    return required
 
 
 def _source_folders(spec: GroupSpec, step: int) -> list[str] | None:
-    """Return the folders whose files the state of ``step`` may name.
+    """Return the folders whose files the restored state of ``step`` may name.
 
-    None: any, because this job or the one that it retries wrote it.
+    This matters if the job starts from the checkpoint of another job, its origin. None allows any
+    folder, because this job or the one that it retries wrote the state.
     """
     origin = spec.origin
     if origin is None or step > origin.step:
         return None
     if not origin.job_id or origin.is_of_other_project:
         return []
-    if os.path.basename(spec.parent_url or "") == origin.job_id:
+    is_retry_of_origin = os.path.basename(spec.parent_url or "") == origin.job_id
+    if is_retry_of_origin:
         return None
-    work = job_home(origin.url.rsplit("/", 2)[0], origin.job_id) / "work"
+    origin_storage_url = origin.url.rsplit("/", 2)[0]  # two levels above its checkpoint
+    work = job_home(origin_storage_url, origin.job_id) / "work"
     return [str(work), str(saved_folder(work))]
 
 
@@ -261,7 +262,10 @@ def _torchrun_variables(
 
 
 def _accelerate_variables(spec: GroupSpec) -> dict[str, str]:
-    """Without GPUs, accelerate and the Trainer need a variable, or else each rank trains alone."""
+    """Return the variable that makes accelerate and the Trainer train together on CPUs.
+
+    Without it, each rank would train alone. Jobs with GPUs need none.
+    """
     if spec.resources.gpus_per_node:
         return {}
     # "true" turns DeepSpeed off.

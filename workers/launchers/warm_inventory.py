@@ -37,8 +37,8 @@ from workers.system.unix_users import list_user_folders, remove_as_user
 KEEP_FOLDER_S = 600.0  # after its last use, so that an operator can read the log of a failed start
 MOST_FOLDERS = 500  # of one user, in one pass
 _FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
-_READ = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW
-_LIBRARIES = frozenset[str]().union(*KNOWN.values())
+_READ_FLAGS = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW
+_KNOWN_LIBRARIES = frozenset[str]().union(*KNOWN.values())
 
 
 def find_process(home: Path, uid: int) -> psutil.Process | None:
@@ -48,17 +48,15 @@ def find_process(home: Path, uid: int) -> psutil.Process | None:
     """
     with (
         contextlib.suppress(FileNotFoundError, psutil.NoSuchProcess),
-        closing_fd(os.open(home / LOCK, _READ)) as lock,
+        closing_fd(os.open(home / LOCK, _READ_FLAGS)) as lock,
     ):
-        kind, *_, pid = _FLOCK.unpack(
-            fcntl.fcntl(lock, fcntl.F_GETLK, _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0))
-        )
-        if (
-            kind != fcntl.F_UNLCK
-            and pid > 0
-            and (process := psutil.Process(pid)).uids().real == uid
-        ):
-            return process
+        # Ask the kernel who would keep us from locking the whole file.
+        question = _FLOCK.pack(fcntl.F_WRLCK, 0, 0, 0, 0)
+        lock_type, *_, pid = _FLOCK.unpack(fcntl.fcntl(lock, fcntl.F_GETLK, question))
+        if lock_type != fcntl.F_UNLCK and pid > 0:
+            process = psutil.Process(pid)
+            if process.uids().real == uid:
+                return process
     return None
 
 
@@ -75,62 +73,60 @@ def trim_launchers(
     memory_percent: float = 0.0,
     end_libraries: bool = False,
 ) -> tuple[WarmUsage, ...]:
-    """Apply ``choose_launchers_to_end``, and return the launchers that stay.
+    """End the warm launchers that the node should not keep, and return those that stay.
 
-    Running jobs need none of them. ``folder``: see ``node_folder``.
+    ``choose_launchers_to_end`` decides. With ``end_libraries``, all that have imported libraries
+    end too. Running jobs need none of them. ``folder``: see ``node_folder``.
     """
-    running = list(_survey(folder))
-    ended = (
-        choose_launchers_to_end(
-            [state for _, state, _ in running],
-            allowed,
-            psutil.virtual_memory().total,
-            memory_percent,
-        )
-        if running
-        else []
-    )
+    running = list(_survey_launchers(folder))
+    if not running:
+        return ()
+    states = [state for _, state, _ in running]
+    total_bytes = psutil.virtual_memory().total
+    to_end = choose_launchers_to_end(states, allowed, total_bytes, memory_percent)
     kept = []
     for process, state, libraries in running:
-        if state in ended or (end_libraries and libraries):
+        if state in to_end or (end_libraries and libraries):
             with contextlib.suppress(psutil.Error):
                 process.kill()
         else:
-            kept.append(
-                WarmUsage(
-                    state.framework, not state.importing_s, state.resident_bytes >> 20, libraries
-                )
-            )
+            is_ready = not state.importing_s
+            resident_mb = state.resident_bytes >> 20
+            kept.append(WarmUsage(state.framework, is_ready, resident_mb, libraries))
     return tuple(kept)
 
 
-def _survey(folder: Path) -> Iterator[tuple[psutil.Process, WarmLauncherState, tuple[str, ...]]]:
-    """Yield each running launcher with its libraries. Remove abandoned folders on the way."""
-    in_containers = TMP.glob(f"{CONTAINER_PREFIX}*") if is_own_folder(TMP) else ()
-    ours = [folder, *(root / folder.name for root in in_containers)]
-    owners = dict.fromkeys(ours, os.geteuid()) | {
+def _survey_launchers(
+    folder: Path,
+) -> Iterator[tuple[psutil.Process, WarmLauncherState, tuple[str, ...]]]:
+    """Yield the process, state and libraries of each running warm launcher.
+
+    It looks in ``folder``, and in its counterparts for containers and for other users. On the way,
+    it removes the folders that launchers have abandoned.
+    """
+    container_folders = TMP.glob(f"{CONTAINER_PREFIX}*") if is_own_folder(TMP) else ()
+    own_folders = [folder, *(root / folder.name for root in container_folders)]
+    uid_by_folder = dict.fromkeys(own_folders, os.geteuid()) | {
         root / folder.name: uid for root, uid in list_user_folders(TMP).items()
     }
-    for parent, uid in owners.items():
+    for parent, uid in uid_by_folder.items():
         running = []
         abandoned = []
         with (
             contextlib.suppress(OSError),
-            file_rights_of(None if parent in ours else FileUser(uid, uid)),
+            file_rights_of(None if parent in own_folders else FileUser(uid, uid)),
             os.scandir(parent) as entries,
         ):
-            for home in sorted(
-                home
-                for home in map(Path, islice(entries, MOST_FOLDERS))
-                if framework_of_home(home) in BASES
-            ):
+            paths = map(Path, islice(entries, MOST_FOLDERS))
+            homes = sorted(path for path in paths if framework_of_home(path) in BASES)
+            for home in homes:
                 with contextlib.suppress(OSError, psutil.Error):
                     process = find_process(home, uid)
                     if process is not None:
                         running.append((process, _read_state(home, process), _read_libraries(home)))
                     elif _is_abandoned(home):
                         abandoned.append(home)
-        if parent in ours:
+        if parent in own_folders:
             for home in abandoned:
                 remove_own(home)
         else:
@@ -139,7 +135,9 @@ def _survey(folder: Path) -> Iterator[tuple[psutil.Process, WarmLauncherState, t
 
 
 def _read_state(home: Path, process: psutil.Process) -> WarmLauncherState:
-    importing_s = 0.0 if (home / SOCKET).exists() else max(1.0, time.time() - process.create_time())
+    is_ready = (home / SOCKET).exists()
+    # 0 stands for a launcher that is ready, so one that imports reports at least a second.
+    importing_s = 0.0 if is_ready else max(1.0, time.time() - process.create_time())
     return WarmLauncherState(
         framework_of_home(home),
         last_use(home),
@@ -150,10 +148,10 @@ def _read_state(home: Path, process: psutil.Process) -> WarmLauncherState:
 
 
 def _read_libraries(home: Path) -> tuple[str, ...]:
-    with contextlib.suppress(OSError), closing_fd(os.open(home / LIBRARIES, _READ)) as file:
-        return tuple(
-            sorted(_LIBRARIES.intersection(os.read(file, 1000).decode(errors="replace").split()))
-        )
+    with contextlib.suppress(OSError), closing_fd(os.open(home / LIBRARIES, _READ_FLAGS)) as file:
+        # A job can write this file, so we read little, and accept only names that we know.
+        words = os.read(file, 1000).decode(errors="replace").split()
+        return tuple(sorted(_KNOWN_LIBRARIES.intersection(words)))
     return ()
 
 
@@ -162,9 +160,11 @@ def _is_abandoned(home: Path) -> bool:
 
     Raises OSError while one of its forks runs.
     """
-    stays_off = home.name.count("-") < 2 and (home / UNUSABLE).exists()  # a base launcher
-    if stays_off or time.time() - last_use(home) < KEEP_FOLDER_S:
+    is_base_launcher = home.name.count("-") < 2
+    # That file keeps us from starting a broken base launcher again and again.
+    is_marked_unusable = is_base_launcher and (home / UNUSABLE).exists()
+    if is_marked_unusable or time.time() - last_use(home) < KEEP_FOLDER_S:
         return False
-    with closing_fd(os.open(home, _READ)) as folder:
+    with closing_fd(os.open(home, _READ_FLAGS)) as folder:
         fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
     return True

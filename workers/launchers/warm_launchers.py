@@ -64,12 +64,12 @@ from workers.system.unix_users import user_folder
 
 IMPORT_S = 60.0  # no job waits for a base launcher that has imported for longer
 IMPORT_POLL_S = 0.02
-# It first checks thousands of files, which is slow on network storage but never slower than
-# importing them.
+# The time limit for a fork. A warm launcher first checks thousands of files, which is slow on
+# network storage, but never slower than importing them.
 FORK_S = 30.0
 REAP_S = 5.0
 # Warm launchers of one project, runtime and set of GPUs; a new job may have to ask each.
-MOST_ALIKE = 8
+MAX_FAMILY_SIZE = 8
 FAILURES = (OSError, psutil.Error, subprocess.SubprocessError)
 
 
@@ -112,7 +112,7 @@ class ForkedLauncher:
         self._process = process
         self._reaper = reaper
         self.not_warm: str | None = None  # why the framework had to be imported for this job
-        self._code: int | None = None
+        self._exit_code: int | None = None
 
     def kill(self) -> None:
         with contextlib.suppress(psutil.NoSuchProcess):
@@ -123,12 +123,14 @@ class ForkedLauncher:
 
         Without an answer from the reaper, assume SIGKILL.
         """
-        if self._code is None:
-            self._code = -signal.SIGKILL
+        if self._exit_code is None:
+            self._exit_code = -signal.SIGKILL
             with self._reaper, contextlib.suppress(OSError, ValueError):
                 self._reaper.settimeout(timeout)
-                self._code = decode_untrusted(self._reaper.recv(MESSAGE_BYTES), LauncherExited).code
-        return self._code
+                self._exit_code = decode_untrusted(
+                    self._reaper.recv(MESSAGE_BYTES), LauncherExited
+                ).code
+        return self._exit_code
 
 
 def register_node(folder: Path) -> None:
@@ -143,10 +145,11 @@ def _digest(*values: str | None) -> str:
 
 
 class WarmLauncher:
-    """A warm launcher, running or not. ``folder``: see ``node_folder``. Methods raise FAILURES.
+    """A handle on a warm launcher, whether it runs or not. Methods raise FAILURES.
 
-    It is the base launcher of a framework and runtime, unless it is a ``_sibling`` that imports for
-    a job.
+    A warm launcher has already imported a framework, and forks the launchers of jobs. The base
+    launcher of a framework and runtime holds only that. A ``_sibling`` also imports the libraries
+    of a job. Each lives in its own folder ``home`` below ``folder``, see ``node_folder``.
     """
 
     def __init__(
@@ -160,9 +163,8 @@ class WarmLauncher:
         self._framework = framework
         self.runtime = runtime
         self._folder = folder
-        self.home = folder / (
-            framework if runtime == NODE_RUNTIME else f"{framework}-{runtime.key}"
-        )
+        name = framework if runtime == NODE_RUNTIME else f"{framework}-{runtime.key}"
+        self.home = folder / name
 
     def process(self) -> psutil.Process | None:
         return find_process(self.home, os.geteuid())
@@ -188,7 +190,9 @@ class WarmLauncher:
         """
         register_node(self.home.parent)
         make_home(self.home)
-        env = import_environment(job.env if job else self._environment(), str(self.home / "tmp"))
+        env = import_environment(
+            job.env if job else self._base_environment(), str(self.home / "tmp")
+        )
         if self.runtime.container is not None:
             env[KEEP_WHILE] = str(self.home / LOCK)
         with open(self.home / LOG, "wb") as log, suspend_adoption():
@@ -210,7 +214,8 @@ class WarmLauncher:
                 process.kill()  # or it would use the job's memory
                 raise
 
-    def _environment(self) -> dict[str, str]:
+    def _base_environment(self) -> dict[str, str]:
+        """Return the variables with which a base launcher imports its framework."""
         node = {
             name: value
             for name, value in node_environment(os.environ, self.runtime).items()
@@ -221,70 +226,78 @@ class WarmLauncher:
     async def fork(
         self, link: socket.socket, request: StartLauncher, project: str
     ) -> ForkedLauncher:
-        """Return a launcher that serves ``link``, as a fork of this base launcher or of one with
-        the job's libraries.
+        """Fork a job's launcher that serves ``link``, from the best warm launcher there is.
 
-        Raises WarmStartError, and then ``link`` is unused.
+        We first try those that have imported libraries for the same project, the most recently
+        used first. Raises WarmStartError, and then ``link`` is unused.
         """
-        family_hash = _digest(project, self.runtime.key, *map(request.env.get, NO_GPUS))
-        family = f"{self._framework}-{family_hash}-"
-        own = self._sibling(family + _digest(request.env.get("KEEPSTEP_JOB_ID")))
+        # The launchers of a family agree in project, runtime and visible GPUs.
+        visible_gpus = map(request.env.get, NO_GPUS)
+        family_prefix = f"{self._framework}-{_digest(project, self.runtime.key, *visible_gpus)}-"
+        for_this_job = self._sibling(family_prefix + _digest(request.env.get("KEEPSTEP_JOB_ID")))
         try:
             register_node(self.home.parent)
-            homes = sorted(self.home.parent.glob(f"{family}*"), key=last_use, reverse=True)
-            ready = [other for home in homes if (other := self._sibling(home.name)).is_ready]
-            for place, other in enumerate(ready, 1):
+            homes = sorted(self.home.parent.glob(f"{family_prefix}*"), key=last_use, reverse=True)
+            family = [self._sibling(home.name) for home in homes]
+            ready = [sibling for sibling in family if sibling.is_ready]
+            for position, sibling in enumerate(ready, start=1):
                 with contextlib.suppress(WarmStartError, *FAILURES):
-                    return await other._fork_when_ready(link, request)
-                if other.home == own.home or place >= MOST_ALIKE:
-                    await other._end()
-            return await self._import_and_fork(own, link, request)
+                    return await sibling._fork_when_ready(link, request)
+                # It does not fit. End it if we need its folder, or if the family is too large.
+                if sibling.home == for_this_job.home or position >= MAX_FAMILY_SIZE:
+                    await sibling._end()
+            return await self._import_and_fork(for_this_job, link, request)
         except FAILURES as error:
             raise WarmStartError(f"the warm launcher cannot be used: {error}") from error
 
     def _sibling(self, name: str) -> WarmLauncher:
+        """Return a handle on the warm launcher of the same runtime whose folder has this name."""
         sibling = copy.copy(self)
         sibling.home = self.home.with_name(name)
         return sibling
 
     async def _import_and_fork(
-        self, own: WarmLauncher, link: socket.socket, request: StartLauncher
+        self, for_this_job: WarmLauncher, link: socket.socket, request: StartLauncher
     ) -> ForkedLauncher:
-        """Let ``own`` import what this one lacks.
+        """Let the warm launcher ``for_this_job`` import what this base launcher lacks, then fork.
 
-        To wait for that takes hardly longer than our own import, and the next job profits.
+        Waiting for that takes hardly longer than importing in the job's launcher, and the next job
+        profits. If the job's variables do not suit the base launcher, it starts from scratch.
         """
-        mismatch = find_refusal_reason(request.env, self._environment())
+        mismatch = find_refusal_reason(request.env, self._base_environment())
         if mismatch is None:
             await self._ensure_started()
             try:
-                return await self._fork_when_ready(
-                    link, replace(request, home="" if own.unusable else str(own.home)), IMPORT_S
-                )
-            except _StillImportingError:
+                sibling_home = "" if for_this_job.unusable else str(for_this_job.home)
+                with_home = replace(request, home=sibling_home)
+                return await self._fork_when_ready(link, with_home, IMPORT_S)
+            except _StillImportingError:  # ``for_this_job`` now imports the job's libraries
                 pass
             except ImportMismatchError as reason:
                 mismatch = str(reason)
         try:
             if mismatch is not None:
-                await own._ensure_started(request)
-            launcher = await own._fork_first(link, request)
+                await for_this_job._ensure_started(request)
+            launcher = await for_this_job._fork_after_imports(link, request)
         except (WarmStartError, *FAILURES):
             if mismatch is not None:
                 raise WarmStartError(mismatch) from None
-            # It imports the libraries itself, and reports their problems.
+            # Use the base launcher. Its fork imports the libraries, and reports their problems.
             return await self._fork_when_ready(link, request, IMPORT_S)
         launcher.not_warm = mismatch
         return launcher
 
-    async def _fork_first(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
-        """Fork for the job for which it is importing."""
+    async def _fork_after_imports(
+        self, link: socket.socket, request: StartLauncher
+    ) -> ForkedLauncher:
+        """Wait until this launcher has imported the job's libraries, then fork for that job."""
         await run_in_thread(trim_launchers, self._folder)
         try:
-            await self._until_ready(STUCK_S)
+            await self._wait_until_ready(STUCK_S)
         except WarmStartError:
             if not (self.home / CAREFUL).exists():
                 raise
+            # It has exited after an unsafe import. This time, it tries each library first.
             await self._ensure_started(request)
         return await self._fork_when_ready(link, request)
 
@@ -294,6 +307,7 @@ class WarmLauncher:
             await run_in_thread(trim_launchers, self._folder)
 
     async def _end(self) -> None:
+        """Kill this warm launcher if it runs, and wait at most REAP_S until it is gone."""
         with contextlib.suppress(*FAILURES):
             process = self.process()
             if process is not None:
@@ -306,17 +320,21 @@ class WarmLauncher:
     async def _fork_when_ready(
         self, link: socket.socket, request: StartLauncher, import_s: float = STUCK_S
     ) -> ForkedLauncher:
-        await self._until_ready(import_s)
+        await self._wait_until_ready(import_s)
         try:
             async with asyncio.timeout(FORK_S):
-                return await self._ask(link, request)
+                return await self._request_fork(link, request)
         except TimeoutError:
             await self._end()  # or every later job would wait too
             raise WarmStartError(
                 f"the warm launcher did not answer within {FORK_S:g} s, so KeepStep ended it"
             ) from None
 
-    async def _until_ready(self, import_s: float) -> None:
+    async def _wait_until_ready(self, import_s: float) -> None:
+        """Wait until the warm launcher has finished its imports.
+
+        Raises WarmStartError if it exits, is frozen, or has imported for longer than ``import_s``.
+        """
         while (process := self.process()) is not None:
             if process.status() == psutil.STATUS_STOPPED:
                 process.kill()
@@ -332,7 +350,8 @@ class WarmLauncher:
             self.unusable or f"the warm launcher exited; see {self.home / LOG} on the node"
         )
 
-    async def _ask(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
+    async def _request_fork(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:
+        """Ask the warm launcher for a fork, give that the job's limits, and hand it ``link``."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as connection:
             connection.setblocking(False)
             with short_socket_path(self.home) as path:
@@ -342,9 +361,9 @@ class WarmLauncher:
             connection.send(encode_message(request))
             answer = await _await_fork(connection)
             launcher = psutil.Process(answer.pid)
-            os.utime(self.home)
+            os.utime(self.home)  # the time of its last use
             for pid in (answer.pid, answer.reaper):
-                # The engine's options may set others.
+                # In a container, keep the limits, because the engine's options may set others.
                 copy_parent_settings(pid, with_limits=self.runtime.container is None)
                 if self._cgroups is not None:
                     self._cgroups.job.add(pid)
@@ -365,10 +384,11 @@ class ContainerLauncher(WarmLauncher):
     async def fork(
         self, link: socket.socket, request: StartLauncher, project: str
     ) -> ForkedLauncher:
+        """Fork like ``WarmLauncher.fork``, but only from containers that mount the same files."""
         container = self.runtime.container
         assert container is not None
         try:
-            # An older container still sees what has been replaced.
+            # An older container still sees a folder that has been replaced, so compare inodes.
             mounted = await run_in_thread(_identify_files, container.mounts)
         except OSError as error:
             raise WarmStartError(f"a folder of its container cannot be used: {error}") from error
@@ -379,10 +399,10 @@ class ContainerLauncher(WarmLauncher):
         )
 
     async def _import_and_fork(
-        self, own: WarmLauncher, link: socket.socket, request: StartLauncher
+        self, for_this_job: WarmLauncher, link: socket.socket, request: StartLauncher
     ) -> ForkedLauncher:
-        await own._ensure_started(request)
-        return await own._fork_first(link, request)
+        await for_this_job._ensure_started(request)
+        return await for_this_job._fork_after_imports(link, request)
 
 
 def _identify_files(paths: list[str]) -> list[str]:
@@ -392,14 +412,15 @@ def _identify_files(paths: list[str]) -> list[str]:
 def warm_launcher_for(
     spec: GroupSpec, runtime: PreparedRuntime, cgroups: LauncherCgroups | None
 ) -> WarmLauncher | None:
-    """In a Ray worker, return the warm launcher that a job's launchers start from; None if they
-    start cold.
+    """Return the warm launcher that a job's launchers start from; None if they start cold.
+
+    Call it in a Ray worker.
     """
     if not spec.warm:
         return None
     if runtime.container is None:
         return WarmLauncher(node_folder(), base_framework(spec.framework), runtime, cgroups)
-    # In a warm-up, or with a Unix user.
+    # The container lacks the folder for warm launchers in a warm-up, and with a Unix user.
     if str(container_folder(spec.job_id)) not in runtime.container.mounts:
         return None
     return ContainerLauncher(node_folder(), base_framework(spec.framework), runtime, spec.job_id)
@@ -416,7 +437,9 @@ async def _await_fork(connection: socket.socket) -> LauncherForked:
         case LauncherForked():
             return answer
         case LauncherRefused(reason):
-            raise WarmStartError(reason) if reason == OUTDATED else ImportMismatchError(reason)
+            if reason == OUTDATED:
+                raise WarmStartError(reason)
+            raise ImportMismatchError(reason)
         case LauncherImporting():
             raise _StillImportingError
     raise WarmStartError("the fork of the warm launcher exited")

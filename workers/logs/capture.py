@@ -57,8 +57,8 @@ class _RankStream:
     masked: StreamMasker
     last_words: FatalLineBuffer | None
     lock: threading.Lock = field(default_factory=threading.Lock)
-    tail: bytearray = field(default_factory=bytearray)
-    # The arguments of ``LogParts.write``.
+    tail: bytearray = field(default_factory=bytearray)  # the last output, for reports
+    # Each entry has some output, the bytes skipped before it, and its time in Unix nanoseconds.
     queue: deque[tuple[bytes, int, int]] = field(default_factory=deque)
     held: int = 0  # bytes queued or being written
     skipped: int = 0  # bytes skipped since the newest entry of the queue
@@ -79,13 +79,13 @@ class LogPump:
         mask: SecretMask,
         remote: RemoteLogs | None = None,
     ) -> None:
-        self._parts = remote.parts if remote else LogParts
-        self._problem = problem
+        self._open_parts = remote.parts if remote else LogParts
+        self._report_problem = problem
         self._mask = mask
         self.closed_bytes = 0  # of all logs that have ended
         self._streams: dict[int, _RankStream] = {}  # by rank
         self._by_fd: dict[int, _RankStream] = {}
-        self._unstored: set[_RankStream] = set()
+        self._unstored_streams: set[_RankStream] = set()
         self._writing_since: float | None = None
         self._work_available = threading.Event()
         self._epoll = select.epoll()
@@ -103,10 +103,11 @@ class LogPump:
         with contextlib.suppress(OSError):  # a larger pipe needs fewer wake-ups
             fcntl.fcntl(read_end, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
         stream = _RankStream(
-            rank, read_end, path, self._parts(path), StreamMasker(self._mask), last_words
+            rank, read_end, path, self._open_parts(path), StreamMasker(self._mask), last_words
         )
         self._enqueue(stream, b"")  # creates the file even if the rank prints nothing
-        self._streams[rank] = self._by_fd[read_end] = stream
+        self._streams[rank] = stream
+        self._by_fd[read_end] = stream
         self._notify_writer(stream)
         self._epoll.register(read_end, select.EPOLLIN)
         return write_end
@@ -116,7 +117,7 @@ class LogPump:
         stream = self._streams.get(rank)
         if stream is None:
             return ""
-        self._read_pipe(stream, 4 * PIPE_BYTES, QUEUE_BYTES + PIPE_BYTES)
+        self._read_pipe(stream, limit=4 * PIPE_BYTES, queue_capacity=QUEUE_BYTES + PIPE_BYTES)
         text = (bytes(stream.tail) + stream.masked.rest).decode("utf-8", "replace")
         return "\n".join(render_lines(text.removesuffix("\n"))[-TAIL_LINES:])
 
@@ -130,7 +131,7 @@ class LogPump:
         stream = self._streams.pop(rank, None)
         if stream is None:
             return
-        self._read_pipe(stream, 16 * PIPE_BYTES, QUEUE_BYTES + 16 * PIPE_BYTES)
+        self._read_pipe(stream, limit=16 * PIPE_BYTES, queue_capacity=QUEUE_BYTES + 16 * PIPE_BYTES)
         with stream.lock:
             self._end_stream(stream)
         self.closed_bytes += stream.read
@@ -142,7 +143,11 @@ class LogPump:
         Returns False if that takes longer than ``seconds``.
         """
         deadline = time.monotonic() + seconds
-        while any(s.held or s.queue or not s.open for s in list(self._unstored)):
+        # An ended stream stays in that set until the writing thread has closed its file.
+        while any(
+            stream.held or stream.queue or not stream.open
+            for stream in list(self._unstored_streams)
+        ):
             if time.monotonic() > deadline:
                 return False
             time.sleep(0.002)
@@ -153,12 +158,12 @@ class LogPump:
     def _read_pipes(self) -> None:
         while True:
             streams = [self._by_fd.get(fd) for fd, _ in self._epoll.poll()]
-            moved = [
+            had_room = [
                 self._read_pipe(stream, CHUNK, QUEUE_BYTES)
                 for stream in streams
                 if stream is not None
             ]
-            if not all(moved):
+            if not all(had_room):
                 time.sleep(FULL_QUEUE_PAUSE_S)
 
     def _read_pipe(self, stream: _RankStream, limit: int, queue_capacity: int) -> bool:
@@ -167,10 +172,10 @@ class LogPump:
         Returns False if ``queue_capacity`` bytes are queued and storage still responds.
         """
         with stream.lock:
-            moved = 0
-            while stream.open and moved < limit:
-                full = stream.held >= queue_capacity
-                if full and not self._storage_stalls():
+            moved_bytes = 0
+            while stream.open and moved_bytes < limit:
+                is_queue_full = stream.held >= queue_capacity
+                if is_queue_full and not self._is_storage_stalled():
                     return False
                 try:
                     data = os.read(stream.fd, CHUNK)
@@ -179,24 +184,25 @@ class LogPump:
                 if not data:
                     self._end_stream(stream)
                     break
-                moved += len(data)
+                moved_bytes += len(data)
                 stream.read += len(data)
-                self._record(stream, stream.masked.feed(data), full)
+                self._record_output(stream, stream.masked.feed(data), is_queue_full)
         self._notify_writer(stream)
         return True
 
-    def _record(self, stream: _RankStream, data: bytes, full: bool) -> None:
+    def _record_output(self, stream: _RankStream, data: bytes, is_queue_full: bool) -> None:
+        """Remember the end of the masked output, and queue it. With a full queue, skip it."""
         if stream.last_words is not None:
             stream.last_words.feed(data, time.time())
         stream.tail += data
         if len(stream.tail) > 2 * TAIL_BYTES:
             stream.tail = bytearray(without_overwritten(stream.tail)[-TAIL_BYTES:])
-        if full:
+        if is_queue_full:
             stream.skipped += len(data)
         elif data:
             self._enqueue(stream, data)
 
-    def _storage_stalls(self) -> bool:
+    def _is_storage_stalled(self) -> bool:
         since = self._writing_since
         return since is not None and time.monotonic() - since > STALL_S
 
@@ -206,9 +212,10 @@ class LogPump:
         stream.held += len(data)
 
     def _end_stream(self, stream: _RankStream) -> None:
+        """Queue what the masker still holds back, and close the pipe. Hold the stream's lock."""
         if stream.open:
             stream.open = False
-            self._record(stream, stream.masked.end(), full=False)
+            self._record_output(stream, stream.masked.end(), is_queue_full=False)
             self._enqueue(stream, b"")  # marks skipped bytes at the end of the log
             with contextlib.suppress(OSError):
                 self._epoll.unregister(stream.fd)
@@ -216,7 +223,7 @@ class LogPump:
             os.close(stream.fd)
 
     def _notify_writer(self, stream: _RankStream) -> None:
-        self._unstored.add(stream)
+        self._unstored_streams.add(stream)
         self._work_available.set()
 
     # writing thread
@@ -225,20 +232,20 @@ class LogPump:
         while True:
             self._work_available.wait()
             self._work_available.clear()
-            for stream in list(self._unstored):
+            for stream in list(self._unstored_streams):
                 while stream.queue:
-                    self._store(stream)
+                    self._store_oldest_entry(stream)
                 with stream.lock:
                     if not stream.queue:
-                        self._unstored.discard(stream)
+                        self._unstored_streams.discard(stream)
                         if not stream.open:
                             stream.parts.close()
 
-    def _store(self, stream: _RankStream) -> None:
-        data, skipped, at = stream.queue.popleft()
+    def _store_oldest_entry(self, stream: _RankStream) -> None:
+        data, skipped_bytes, printed_at_ns = stream.queue.popleft()
         self._writing_since = time.monotonic()
         try:
-            stream.parts.write(data, skipped, at)
+            stream.parts.write(data, skipped_bytes, printed_at_ns)
         except OSError as error:
             if not stream.problem_reported:
                 stream.problem_reported = True
@@ -247,7 +254,7 @@ class LogPump:
                     f"cannot write the log of rank {stream.rank} to {stream.path}: {cause}; "
                     "training continues without it"
                 )
-                self._problem(stream.rank, why)
+                self._report_problem(stream.rank, why)
         finally:
             self._writing_since = None
             with stream.lock:

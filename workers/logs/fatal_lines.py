@@ -13,8 +13,8 @@ from keepstep.accelerators.vendors import VENDORS
 from keepstep.frameworks.registry import LOST_PEER_ABORTS
 
 # Bytes kept around a marker.
-BEFORE = 400
-AFTER = 1000
+BYTES_BEFORE = 400
+BYTES_AFTER = 1000
 LINE_CHARS = 500
 RECENT_S = 60.0  # an older line did not end the rank
 SURVIVED_S = 1.0  # nor did one that a step followed this much later
@@ -30,12 +30,12 @@ _EXCEPTION = re.compile(rb"^(?:\[rank\d+\]: )?(?:\w+\.)*[A-Z]\w*Error: ", re.MUL
 
 class _MarkedLine(NamedTuple):
     position: int  # of the marker in the output
-    at: float
+    at: float  # when it was printed
     text: bytes
 
 
 class FatalLineBuffer:
-    """The newest line with each marker.
+    """Watches a rank's output for markers of fatal errors, and keeps the newest line with each.
 
     One thread may feed it while another reads. Times are Unix times.
     """
@@ -43,34 +43,35 @@ class FatalLineBuffer:
     def __init__(self, has_gpus: bool = True) -> None:
         self._markers = (*_LOST_PEER, *_GPU_ERRORS) if has_gpus else _LOST_PEER
         self.printed_at = 0.0
-        self._kept: dict[bytes, _MarkedLine] = {}
-        self._end = b""  # of the output so far, because a line may arrive in pieces
-        self._size = 0
+        self._line_by_marker: dict[bytes, _MarkedLine] = {}
+        self._last_bytes = b""  # we keep them, because a line may arrive in pieces
+        self._total_bytes = 0
 
     def feed(self, data: bytes, now: float) -> None:
         """Take the next piece of output, with its secrets masked."""
         if not data:
             return
-        text = self._end + data
-        first = max(0, len(self._end) - AFTER)
-        offset = self._size - len(self._end)
+        text = self._last_bytes + data
+        text_position = self._total_bytes - len(self._last_bytes)  # within the whole output
+        # A marker in the last bytes is found again, because more of its line may have arrived.
+        search_from = max(0, len(self._last_bytes) - BYTES_AFTER)
         for marker in self._markers:
-            at = text.rfind(marker, first)
-            if at >= 0 and marker is _RAISED:
-                at = max((found.start() for found in _EXCEPTION.finditer(text, first)), default=-1)
-            if at >= 0:
-                start = max(text.rfind(b"\n", 0, at) + 1, text.rfind(b"\r", 0, at) + 1, at - BEFORE)
-                old = self._kept.get(marker)
-                self._kept[marker] = _MarkedLine(
-                    offset + at,
-                    old.at if old and old.position == offset + at else now,
-                    text[start : at + AFTER],
-                )
-        self._end, self._size, self.printed_at = (
-            text[-BEFORE - AFTER :],
-            self._size + len(data),
-            now,
-        )
+            index = text.rfind(marker, search_from)
+            if index >= 0 and marker is _RAISED:  # it counts only at the end of a traceback
+                exceptions = _EXCEPTION.finditer(text, search_from)
+                index = max((match.start() for match in exceptions), default=-1)
+            if index < 0:
+                continue
+            line_start = max(text.rfind(b"\n", 0, index), text.rfind(b"\r", 0, index)) + 1
+            start = max(line_start, index - BYTES_BEFORE)
+            position = text_position + index
+            earlier = self._line_by_marker.get(marker)
+            printed_at = earlier.at if earlier and earlier.position == position else now
+            line = text[start : index + BYTES_AFTER]
+            self._line_by_marker[marker] = _MarkedLine(position, printed_at, line)
+        self._last_bytes = text[-BYTES_BEFORE - BYTES_AFTER :]
+        self._total_bytes += len(data)
+        self.printed_at = now
 
     def find_failure_lines(self, failed_at: float, step_at: float | None) -> str:
         """Return the lines that may explain a failure.
@@ -80,15 +81,17 @@ class FatalLineBuffer:
         since = max(failed_at - RECENT_S, (step_at or 0.0) - SURVIVED_S)
         lines = (
             line
-            for kept in sorted(self._kept.copy().values())
-            if kept.at >= since
-            for line in _message(kept.text)
+            for marked in sorted(self._line_by_marker.copy().values())
+            if marked.at >= since
+            for line in _extract_message(marked.text)
         )
         return "\n".join(dict.fromkeys(lines))
 
 
-def _message(text: bytes) -> list[str]:
+def _extract_message(text: bytes) -> list[str]:
     """Return the first line, and the detail that NCCL adds below it."""
     lines = text.decode("utf-8", "replace").splitlines()
-    detail = lines[3:4] if len(lines) > 2 and lines[2].endswith("Last error:") else []
+    # NCCL announces its detail in the third line, and prints it in the fourth.
+    has_detail = len(lines) > 2 and lines[2].endswith("Last error:")
+    detail = lines[3:4] if has_detail else []
     return [line.strip()[:LINE_CHARS] for line in (lines[0], *detail) if line.strip()]

@@ -1,5 +1,6 @@
-"""Logs in an object store, which cannot append: a log is a row of small parts, and we rewrite the
-newest one as it grows.
+"""Logs in an object store, which cannot append.
+
+A log is a row of small parts, and we rewrite the newest one as it grows.
 
 - Readers expect that older parts have higher numbers. So the numbers count down, and no part is
   ever renamed.
@@ -21,7 +22,7 @@ from workers.storage.folders import open_folder
 SMALL_PART_BYTES = 512 << 10  # a part with its times ends after the write that reaches this size
 FIRST = 999_999
 KEPT_PARTS = 2 * PART_BYTES // SMALL_PART_BYTES  # as much as on a disk
-WAITING_PARTS = 64
+WAITING_PARTS = 64  # in memory; then we skip output
 DROPPED = b"[keepstep: older output was dropped here]\n"
 
 
@@ -30,7 +31,7 @@ class _RemoteLogPart:
     number: int
     data: bytearray = field(default_factory=bytearray)
     times: bytearray = field(default_factory=bytearray)
-    stored: int = -1  # bytes of ``data``
+    stored: int = -1  # how many bytes of ``data`` are in storage; -1 before the first upload
 
 
 class RemoteLogParts:
@@ -44,47 +45,55 @@ class RemoteLogParts:
         self._name = name
         self._lock = threading.Lock()
         self._parts = [_RemoteLogPart(FIRST)]
-        self._skipped = 0
+        self._skipped_bytes = 0
 
     def write(self, data: bytes, skipped: int, at: int) -> None:
+        """Append ``data``, printed ``at`` these Unix nanoseconds, after ``skipped`` lost bytes."""
         with self._lock:
-            self._skipped += skipped
+            self._skipped_bytes += skipped
             part = self._parts[-1]
-            if len(part.data) + len(part.times) >= SMALL_PART_BYTES:
-                if data and (len(self._parts) >= WAITING_PARTS or part.number == 1):
-                    self._skipped += len(data)
+            is_full = len(part.data) + len(part.times) >= SMALL_PART_BYTES
+            if data and is_full:
+                is_last_number = part.number == 1
+                if len(self._parts) >= WAITING_PARTS or is_last_number:
+                    self._skipped_bytes += len(data)
                     return
-                if data:
-                    self._parts.append(part := _RemoteLogPart(part.number - 1))
-            data = (gap_mark(self._skipped) if self._skipped else b"") + data
+                part = _RemoteLogPart(part.number - 1)
+                self._parts.append(part)
+            if self._skipped_bytes:
+                data = gap_mark(self._skipped_bytes) + data
             if data:
                 part.times += RECORD.pack(len(part.data), len(data), at)
                 part.data += data
-            self._skipped = 0
+            self._skipped_bytes = 0
 
     def close(self) -> None:
         """Do nothing: a serving rank that restarts continues its log."""
 
     def upload(self, tick: Callable[[], None]) -> None:
-        """Store what is new. Raises the errors of storage."""
+        """Store what is new, and call ``tick`` after each part. Raises the errors of storage."""
         for part in list(self._parts):
             with self._lock:
                 if part.stored == len(part.data):
                     continue
-                data, times = bytes(part.data), bytes(part.times)
+                data = bytes(part.data)
+                times = bytes(part.times)
             folder = open_folder(self._url).child(str(self._name.parent))
             name = self._name.name
-            # First, so a reader that sees the bytes also finds their time.
+            # The times go first, so that a reader that sees the bytes also finds their time.
             folder.write(f"{name}.{part.number}{SUFFIX}", [times])
             folder.write(f"{name}.{part.number}", [data])
-            if part.stored < 0 and (old := part.number + KEPT_PARTS) <= FIRST:
-                folder.remove(f"{name}.{old}{SUFFIX}")
-                folder.write(f"{name}.{old}", [DROPPED]) if old == FIRST else folder.remove(
-                    f"{name}.{old}"
-                )
+            is_new_part = part.stored < 0
+            expired_number = part.number + KEPT_PARTS
+            if is_new_part and expired_number <= FIRST:
+                folder.remove(f"{name}.{expired_number}{SUFFIX}")
+                if expired_number == FIRST:  # leave a note at the start of the log
+                    folder.write(f"{name}.{expired_number}", [DROPPED])
+                else:
+                    folder.remove(f"{name}.{expired_number}")
             part.stored = len(data)
             tick()
-        with self._lock:
+        with self._lock:  # forget the stored parts, except the newest one, which may grow
             self._parts[:-1] = [part for part in self._parts[:-1] if part.stored < len(part.data)]
 
 

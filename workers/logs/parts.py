@@ -34,14 +34,16 @@ class LogParts:
 
     def __init__(self, path: Path) -> None:
         self._folder = LocalFolder(path.parent)
-        self._newest = path.name
-        self._older = f"{path.name}.1"
-        self._file = self._times = -1
-        self._stored = 0  # bytes in the newest part and its times
-        self._dropped = 0  # bytes in parts that were replaced
-        self._skipped = 0  # bytes that are missing at the end of the newest part
-        # Sizes of our marks at the start of the older and the newest part.
-        self._mark_bytes = [0, 0]
+        self._newest_name = path.name
+        self._older_name = f"{path.name}.1"
+        self._log_fd = -1  # -1 while it is closed
+        self._times_fd = -1
+        self._stored_bytes = 0  # bytes in the newest part and its times
+        self._dropped_bytes = 0  # bytes in parts that were replaced
+        self._skipped_bytes = 0  # bytes that are missing at the end of the newest part
+        # The sizes of our marks at the start of each part. They are not the rank's output.
+        self._older_mark_bytes = 0
+        self._newest_mark_bytes = 0
 
     def write(self, data: bytes, skipped: int, at: int) -> None:
         """Append ``data``, printed ``at`` these Unix nanoseconds.
@@ -49,41 +51,46 @@ class LogParts:
         ``skipped``: how many bytes before it were lost. If this raises OSError,
         unwritten bytes count as skipped.
         """
-        self._skipped += skipped
-        rest = memoryview(data)
+        self._skipped_bytes += skipped
+        unwritten = memoryview(data)
         try:
             self._make_room(len(data))
-            if self._skipped:
-                mark = memoryview(gap_mark(self._skipped))
+            if self._skipped_bytes:
+                mark = memoryview(gap_mark(self._skipped_bytes))
                 while mark:
-                    mark = mark[self._write(mark, at) :]
-                self._skipped = 0
-            while rest:
-                rest = rest[self._write(rest, at) :]
+                    written = self._append_or_make_room(mark, at)
+                    mark = mark[written:]
+                self._skipped_bytes = 0
+            while unwritten:
+                written = self._append_or_make_room(unwritten, at)
+                unwritten = unwritten[written:]
         finally:
-            self._skipped += len(rest)
+            self._skipped_bytes += len(unwritten)
 
     def _make_room(self, size: int) -> None:
-        if self._file < 0:
+        """Open the newest part. Begin a new one if it cannot take ``size`` more bytes."""
+        if self._log_fd < 0:
             self._folder.make()
-            self._file = self._open(self._newest)
-        full = size > 0 and self._stored + size + RECORD.size > PART_BYTES
-        low_space = self._stored > max(MIN_PART_BYTES, self._free())
-        if self._stored and (full or (low_space and not self._drop_older())):
+            self._log_fd = self._open(self._newest_name)
+        is_full = size > 0 and self._stored_bytes + size + RECORD.size > PART_BYTES
+        is_disk_short = self._stored_bytes > max(MIN_PART_BYTES, self._measure_free_bytes())
+        if not self._stored_bytes:
+            return
+        # If ``_drop_older`` succeeds, it has already begun a new part.
+        if is_full or (is_disk_short and not self._drop_older()):
             self._rotate()
 
     def _open(self, name: str) -> int:
         with self._folder.open(name, "ab") as file:
             return os.dup(file.fileno())
 
-    def _free(self) -> int:
-        """Return the free bytes of the file system; a full part's size if it does not
-        report them.
-        """
-        usage = os.fstatvfs(self._file)
+    def _measure_free_bytes(self) -> int:
+        """Return the free bytes of the file system, or a full part's size if it reports none."""
+        usage = os.fstatvfs(self._log_fd)
         return usage.f_bavail * usage.f_frsize if usage.f_blocks else PART_BYTES
 
-    def _write(self, data: memoryview, at: int) -> int:
+    def _append_or_make_room(self, data: memoryview, at: int) -> int:
+        """Append some of ``data``, and return how much. On a full disk, drop the older part."""
         try:
             return self._append(data, at)
         except OSError as error:
@@ -92,57 +99,62 @@ class LogParts:
             return self._append(data, at)
 
     def _drop_older(self) -> bool:
-        """Delete the older part to make room. Returns False if that would free too little."""
-        size = self._folder.size(self._older) or 0
+        """Delete the older part to make room, and begin a new one.
+
+        Return False, and do nothing, if that would free too little.
+        """
+        size = self._folder.size(self._older_name) or 0
         if size < MIN_PART_BYTES:
             return False
-        self._folder.remove(self._older)
-        self._dropped = self._dropped + size - self._mark_bytes[0]
-        self._mark_bytes[0] = 0
+        self._folder.remove(self._older_name)
+        self._dropped_bytes += size - self._older_mark_bytes
+        self._older_mark_bytes = 0
         self._rotate()
         return True
 
     def _append(self, data: memoryview, at: int) -> int:
         with contextlib.suppress(OSError):  # output without a time is better than none
-            if self._times < 0:
-                self._times = self._open(self._newest + SUFFIX)
+            if self._times_fd < 0:
+                self._times_fd = self._open(self._newest_name + SUFFIX)
             # The time goes first, so a reader that sees the bytes also finds it.
-            self._stored += os.write(
-                self._times, RECORD.pack(os.lseek(self._file, 0, os.SEEK_END), len(data), at)
-            )
-        written = os.write(self._file, data)
-        self._stored += written
+            offset = os.lseek(self._log_fd, 0, os.SEEK_END)
+            self._stored_bytes += os.write(self._times_fd, RECORD.pack(offset, len(data), at))
+        written = os.write(self._log_fd, data)
+        self._stored_bytes += written
         return written
 
     def close(self) -> None:
-        for file in {self._file, self._times} - {-1}:
-            # Reports an earlier write error; no further bytes are lost.
+        for fd in {self._log_fd, self._times_fd} - {-1}:
+            # An error here only reports an earlier write that failed. No further bytes are lost.
             with contextlib.suppress(OSError):
-                os.close(file)
-        self._file = self._times = -1
+                os.close(fd)
+        self._log_fd = -1
+        self._times_fd = -1
 
     def _rotate(self) -> None:
-        new = f"{self._newest}.new"
-        file = self._open(new)
+        """Let the newest part replace the older one, and begin a new part."""
+        new_name = f"{self._newest_name}.new"
+        new_fd = self._open(new_name)
         try:
-            os.ftruncate(file, 0)
-            dropped = self._dropped
-            older_bytes = self._folder.size(self._older)
+            os.ftruncate(new_fd, 0)
+            dropped = self._dropped_bytes
+            older_bytes = self._folder.size(self._older_name)
             if older_bytes is not None:
-                dropped += older_bytes - self._mark_bytes[0]
+                dropped += older_bytes - self._older_mark_bytes
             mark = f"[keepstep: {dropped} bytes dropped here]\n".encode() if dropped else b""
-            head = os.write(file, mark)
+            mark_bytes = os.write(new_fd, mark)
             # In this order, a part never lies beside the times of another.
-            self._folder.remove(self._older + SUFFIX)
-            self._folder.rename(self._newest, self._older)
+            self._folder.remove(self._older_name + SUFFIX)
+            self._folder.rename(self._newest_name, self._older_name)
             with contextlib.suppress(FileNotFoundError):
-                self._folder.rename(self._newest + SUFFIX, self._older + SUFFIX)
-            self._folder.rename(new, self._newest)
+                self._folder.rename(self._newest_name + SUFFIX, self._older_name + SUFFIX)
+            self._folder.rename(new_name, self._newest_name)
         except OSError:
-            os.close(file)
+            os.close(new_fd)
             raise
         self.close()
-        self._file = file
-        self._stored = 0
-        self._dropped = dropped
-        self._mark_bytes = [self._mark_bytes[1], head]
+        self._log_fd = new_fd
+        self._stored_bytes = 0
+        self._dropped_bytes = dropped
+        self._older_mark_bytes = self._newest_mark_bytes
+        self._newest_mark_bytes = mark_bytes

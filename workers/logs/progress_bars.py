@@ -23,10 +23,12 @@ def render_line(line: str) -> str:
         return line
     body = line.removesuffix("\n")
     shown: list[str] = []
-    for state in reversed(body.split("\r")):  # the newest state covers older ones up to its length
+    # Each carriage return begins a new state of the line. It covers the older ones up to its own
+    # length, so we go backward, and add only what sticks out.
+    for state in reversed(body.split("\r")):
         erases = "\x1b" in state and _ERASE.search(state) is not None
         if erases or len(state) > len(shown):
-            shown += _cells(state)[len(shown) :]
+            shown += _split_into_cells(state)[len(shown) :]
         if erases:
             break
     return "".join(shown) + line[len(body) :]
@@ -45,24 +47,24 @@ def render_lines(text: str) -> list[str]:
     return [render_line(line) for line in text.split("\n")]
 
 
-def _cells(state: str) -> list[str]:
+def _split_into_cells(state: str) -> list[str]:
     """Return the visible characters of one state, each with the escape sequences before it."""
     if "\b" not in state and "\x1b" not in state:
         return list(state)
     cells: list[str] = []
-    at = 0
-    escapes = ""
+    cursor = 0
+    pending_escapes = ""
     for token in _TOKEN.findall(state):
         if token == "\b":
-            at = max(0, at - 1)
+            cursor = max(0, cursor - 1)
         elif _ERASE.fullmatch(token):
-            del cells[at:]
-        elif len(token) > 1:
-            escapes += token
+            del cells[cursor:]
+        elif len(token) > 1:  # any other escape sequence, such as a color
+            pending_escapes += token
         else:
-            cells[at : at + 1] = [escapes + token]
-            at = at + 1
-            escapes = ""
-    if escapes and cells:
-        cells[-1] += escapes
+            cells[cursor : cursor + 1] = [pending_escapes + token]
+            cursor += 1
+            pending_escapes = ""
+    if pending_escapes and cells:
+        cells[-1] += pending_escapes
     return cells

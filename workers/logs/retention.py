@@ -16,7 +16,7 @@ from workers.storage.folders import LocalFolder
 
 RANK_BYTES = 8 * PART_BYTES  # four generations with both parts full
 CHECK_BYTES = 1 << 20  # of new output between two checks
-GONE = (
+REMOVED_NOTE = (
     f"[keepstep: this log was removed, because the logs of a rank may take {RANK_BYTES >> 20} MiB "
     "in total]\n"
 ).encode()
@@ -31,45 +31,43 @@ class RetentionSchedule:
 
     def __init__(self) -> None:
         self._ranks: Sequence[int] = ()
-        self._output = 0
+        self._printed_bytes = 0
 
-    def take_turn(self, ranks: Sequence[int], output: int) -> bool:
-        """Return whether to check now.
+    def take_turn(self, ranks: Sequence[int], printed_bytes: int) -> bool:
+        """Return whether to check now: if the node has other ranks, or they have printed enough.
 
-        ``output``: the bytes that this node's ranks have printed in all.
+        ``printed_bytes``: all that this node's ranks have printed so far.
         """
-        if ranks == self._ranks and output - self._output < CHECK_BYTES:
+        if ranks == self._ranks and printed_bytes - self._printed_bytes < CHECK_BYTES:
             return False
         self._ranks = ranks
-        self._output = output
+        self._printed_bytes = printed_bytes
         return True
 
 
 def remove_old_logs(home: Path, ranks: Sequence[int], generation: int) -> None:
     """Make room in the job's folder ``home`` for the logs of ``generation``. Raises OSError."""
-    earlier = [
-        found
-        for found in _list_generations(LocalFolder(home).child("logs"))
-        if found[0] < generation
-    ]
-    earlier.sort(key=lambda found: found[0], reverse=True)
+    generations = _list_generations(LocalFolder(home).child("logs"))
+    earlier = [(number, folder) for number, folder in generations if number < generation]
+    earlier.sort(key=lambda pair: pair[0], reverse=True)  # the newest first
     for rank in ranks:
-        remaining = RANK_BYTES - 2 * PART_BYTES
+        remaining_bytes = RANK_BYTES - 2 * PART_BYTES  # the new generation may fill both its parts
         log = f"rank-{rank}.log"
-        others = [log + end for end in (SUFFIX, f".1{SUFFIX}", ".1")]
+        companion_files = [log + suffix for suffix in (SUFFIX, f".1{SUFFIX}", ".1")]
         for _, folder in earlier:
-            size = sum(folder.size(name) or 0 for name in (log, *others))
-            remaining -= size
-            if remaining < 0 and size > len(GONE):
+            size = sum(folder.size(name) or 0 for name in (log, *companion_files))
+            remaining_bytes -= size
+            if remaining_bytes < 0 and size > len(REMOVED_NOTE):
                 with folder.open(f"{log}.new", "wb") as new:
-                    new.write(GONE)
-                for other in others:
-                    folder.remove(other)
+                    new.write(REMOVED_NOTE)
+                for companion in companion_files:
+                    folder.remove(companion)
                 # A new inode tells readers that the old log is gone.
                 folder.rename(f"{log}.new", log)
 
 
 def _list_generations(logs: LocalFolder) -> Iterator[tuple[int, LocalFolder]]:
+    """Yield the number and the folder of each generation's logs, over all attempts."""
     for attempt in map(logs.child, logs.folders()):
         for name in attempt.folders():
             if re.fullmatch(r"g\d+", name):

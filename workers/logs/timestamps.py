@@ -22,23 +22,28 @@ RECORD = struct.Struct("<qqq")  # offset in the part, number of bytes, Unix nano
 
 
 def read_times(file: IO[bytes], offsets: Sequence[int]) -> list[int]:
-    """Return the time of the byte at each of the ascending ``offsets``, in Unix nanoseconds; 0: it
-    has none.
-    """
+    """Return when the byte at each of the ascending ``offsets`` was printed.
 
-    def start(index: int) -> int:
+    The times are Unix nanoseconds, and 0 for a byte that has none.
+    """
+    record_count = file.seek(0, os.SEEK_END) // RECORD.size
+
+    def read_start_of_record(index: int) -> int:
         file.seek(index * RECORD.size)
         return int.from_bytes(file.read(8), "little")
 
-    indexes = range(file.seek(0, os.SEEK_END) // RECORD.size)
-    first, last = (
-        max(0, bisect_right(indexes, offset, key=start) - 1) for offset in (offsets[0], offsets[-1])
-    )
+    def find_record(offset: int) -> int:
+        return max(0, bisect_right(range(record_count), offset, key=read_start_of_record) - 1)
+
+    first = find_record(offsets[0])
+    last = find_record(offsets[-1])
+    # A job can write anything into this file, so we read at most one record for each byte.
+    wanted_count = 1 + max(0, min(last - first, offsets[-1] - offsets[0]))
     file.seek(first * RECORD.size)
-    # A job can write anything into this file, so the offsets limit how much we read.
-    data = file.read(RECORD.size * (1 + max(0, min(last - first, offsets[-1] - offsets[0]))))
-    records = np.frombuffer(
-        bytes(RECORD.size) + data[: len(data) - len(data) % RECORD.size], "<i8"
-    ).reshape(-1, 3)
-    starts, lengths, times = records[np.searchsorted(records[:, 0], offsets, side="right") - 1].T
+    data = file.read(RECORD.size * wanted_count)
+    whole_records = data[: len(data) - len(data) % RECORD.size]
+    # An empty record in front catches the offsets that come before the first real one.
+    records = np.frombuffer(bytes(RECORD.size) + whole_records, "<i8").reshape(-1, 3)
+    record_of_offset = np.searchsorted(records[:, 0], offsets, side="right") - 1
+    starts, lengths, times = records[record_of_offset].T
     return list(np.where(offsets - starts < lengths, times, 0).tolist())

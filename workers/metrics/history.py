@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 import numpy as np
 
@@ -54,9 +54,10 @@ _NAME = re.compile(r"a(\d{1,9})-g(\d{1,9})-s(\d{1,16})\.(segment|merged)")
 
 @dataclass(frozen=True)
 class _SegmentSpan:
-    """The steps to take from a segment.
+    """The steps ``first`` to ``last`` that one segment contributes to the history.
 
-    ``from_start``: the segment has no earlier ones. ``growing``: it may still be rewritten.
+    ``from_start``: the segment has no earlier steps than these.
+    ``growing``: it is the newest segment, so it may still be rewritten.
     """
 
     file: StoredFile
@@ -64,6 +65,15 @@ class _SegmentSpan:
     last: int
     from_start: bool
     growing: bool
+
+
+class _SegmentKey(NamedTuple):
+    """What the name of a segment says. Segments are ordered by it."""
+
+    attempt: int
+    generation: int
+    first_step: int
+    is_merged: bool
 
 
 class SegmentStore:
@@ -90,7 +100,7 @@ class SegmentStore:
 
         An empty one only removes steps of earlier generations, so it is not needed without them.
         """
-        if metrics or self._files():
+        if metrics or self._list_segments():
             self._folder.write(
                 f"a{attempt}-g{generation}-s{first_step}.segment", [encode_segment(metrics)]
             )
@@ -100,43 +110,46 @@ class SegmentStore:
 
         It is safe to interrupt this, and to run it on two nodes at once.
         """
-        files = self._files()
+        files = self._list_segments()
         if len(files) <= MAX_SEGMENTS:
             return
-        old = files[: -(MAX_SEGMENTS * 9 // 10)]
-        merged = self._downsample(
-            [span for span in _spans(files, 0, MAX_STEP) if span.file in old],
-            (),
-            MAX_POINTS,
-            MAX_POINTS,
-        )
-        name = old[-1].name.replace(".segment", ".merged")
+        kept_count = MAX_SEGMENTS * 9 // 10  # so that the next segment needs no merge again
+        old_files = files[:-kept_count]
+        old_spans = [span for span in _plan_spans(files, 0, MAX_STEP) if span.file in old_files]
+        merged = self._downsample(old_spans, names=(), points=MAX_POINTS, total=MAX_POINTS)
+        name = old_files[-1].name.replace(".segment", ".merged")
         self._folder.write(name, [encode_segment(merged)])
-        for file in old:
+        for file in old_files:
             if file.name != name:
                 self._folder.remove(file.name)
 
     def names(self) -> list[str]:
         """Return the names of all metrics, in order."""
-        summaries = _read_with_retries(lambda: self._summaries(_spans(self._files(), 0, MAX_STEP)))
+        summaries = _read_with_retries(
+            lambda: self._read_summaries(_plan_spans(self._list_segments(), 0, MAX_STEP))
+        )
         return sorted({name for summary in summaries for name in summary.series})[:MAX_NAMES]
 
     def starts(self) -> dict[int, int]:
         """Return the first step of each generation that has a segment."""
-        places = reversed([_place(file) for file in self._files()])
-        return {generation: 1 if merged else step for _, generation, step, merged in places}
+        keys = [_parse_name(file) for file in self._list_segments()]
+        # Going backward lets a generation's first segment win. A merged one holds all before it.
+        return {key.generation: 1 if key.is_merged else key.first_step for key in reversed(keys)}
 
     def last_step(self) -> LastStep | None:
-        """Return the newest point of the newest generation."""
-        files = self._files()
-        stored = _read(self._folder.url, files[-1], summary=False).series if files else {}
-        if not stored:
+        """Return the newest step of the newest generation, with the median duration of a step."""
+        files = self._list_segments()
+        if not files:
             return None
-        points = max(stored.values(), key=lambda series: series[-1, STEP])
-        durations = np.diff(points[:, TIME]) / np.diff(points[:, STEP]).clip(1)
-        seconds = float(np.median(durations)) if len(durations) else 0.0
+        metrics = _read_segment(self._folder.url, files[-1], summary=False).series
+        if not metrics:
+            return None
+        points = max(metrics.values(), key=lambda series: series[-1, STEP])
+        durations_s = np.diff(points[:, TIME]) / np.diff(points[:, STEP]).clip(1)
+        step_s = float(np.median(durations_s)) if len(durations_s) else 0.0
+        key = _parse_name(files[-1])
         return LastStep(
-            *_place(files[-1])[:2], int(points[-1, STEP]), float(points[-1, TIME]), seconds
+            key.attempt, key.generation, int(points[-1, STEP]), float(points[-1, TIME]), step_s
         )
 
     def overview(
@@ -144,42 +157,51 @@ class SegmentStore:
     ) -> dict[str, SeriesArray]:
         """Return the steps ``first`` to ``last`` in at most ``points`` buckets per metric."""
         return _read_with_retries(
-            lambda: self._downsample(_spans(self._files(), first, last), names, points, MAX_ANSWER)
+            lambda: self._downsample(
+                _plan_spans(self._list_segments(), first, last), names, points, MAX_ANSWER
+            )
         )
 
     def page(self, names: Collection[str], first: int) -> tuple[dict[str, SeriesArray], int | None]:
-        """Return one segment's points from step ``first`` on, and the first step of the next page,
-        if there is one.
+        """Return one segment's points from step ``first`` on, and the first step of the next page.
+
+        That step is None after the last page.
         """
 
         def read() -> tuple[dict[str, SeriesArray], int | None]:
-            spans = _spans(self._files(), first, MAX_STEP)
-            return self._downsample(spans[:1], names, MAX_POINTS, MAX_POINTS * MAX_NAMES), spans[
-                1
-            ].first if spans[1:] else None
+            spans = _plan_spans(self._list_segments(), first, MAX_STEP)
+            metrics = self._downsample(spans[:1], names, MAX_POINTS, MAX_POINTS * MAX_NAMES)
+            next_step = spans[1].first if len(spans) > 1 else None
+            return metrics, next_step
 
         return _read_with_retries(read)
 
-    def _files(self) -> list[StoredFile]:
-        """Return the segments in order."""
-        found = sorted(
-            (file for file in self._folder.files() if _NAME.fullmatch(file.name)), key=_place
-        )
-        return (
-            found
-            if self._before is None
-            else [file for file in found if _place(file)[:2] < self._before]
-        )
+    def _list_segments(self) -> list[StoredFile]:
+        """Return the segments in order, as far as they were written before ``before``."""
+        segments = [file for file in self._folder.files() if _NAME.fullmatch(file.name)]
+        segments.sort(key=_parse_name)
+        if self._before is None:
+            return segments
+        earlier = []
+        for file in segments:
+            key = _parse_name(file)
+            if (key.attempt, key.generation) < self._before:
+                earlier.append(file)
+        return earlier
 
     def _downsample(
         self, spans: Sequence[_SegmentSpan], names: Collection[str], points: int, total: int
     ) -> dict[str, SeriesArray]:
-        """Use each segment's summary, unless its buckets are wider than those of the result."""
-        summaries = self._summaries(spans)
+        """Join the spans into series of at most ``points`` each, and ``total`` points together.
+
+        We read only a segment's summary, unless its buckets are wider than those of the result.
+        """
+        summaries = self._read_summaries(spans)
         pieces = defaultdict[str, list[SeriesArray]](list)
         for summary in summaries:
             for name, series in summary.series.items():
-                if (not names or name in names) and (name in pieces or len(pieces) < MAX_NAMES):
+                is_wanted = not names or name in names
+                if is_wanted and (name in pieces or len(pieces) < MAX_NAMES):
                     pieces[name].append(series)
         points = min(points, total // max(1, len(pieces)))
         samplers = {
@@ -187,30 +209,30 @@ class SegmentStore:
             for name in sorted(pieces)
         }
         for span, summary in zip(spans, summaries, strict=True):
-            too_coarse = any(
+            is_too_coarse = any(
                 level > samplers[name].level
                 for name, level in summary.levels.items()
                 if name in samplers
             )
-            for name, series in (
-                _points(self._folder.url, span) if too_coarse else summary.series
-            ).items():
+            metrics = _read_points(self._folder.url, span) if is_too_coarse else summary.series
+            for name, series in metrics.items():
                 if name in samplers:
                     samplers[name].add(series)
-        return {
-            name: series for name, sampler in samplers.items() if len(series := sampler.result())
-        }
+            del metrics  # free this segment's points before we read the next
+        results = {name: sampler.result() for name, sampler in samplers.items()}
+        return {name: series for name, series in results.items() if len(series)}
 
-    def _summaries(self, spans: Sequence[_SegmentSpan]) -> list[SegmentContents]:
+    def _read_summaries(self, spans: Sequence[_SegmentSpan]) -> list[SegmentContents]:
+        """Return the summary of each span. From an object store, read several at once."""
+        if not isinstance(self._folder, RemoteFolder):
+            return [self._get_summary(span) for span in spans]
         with ThreadPoolExecutor(8) as pool:
-            return list(
-                pool.map(self._summary, spans)
-                if isinstance(self._folder, RemoteFolder)
-                else map(self._summary, spans)
-            )
+            return list(pool.map(self._get_summary, spans))
 
-    def _summary(self, span: _SegmentSpan) -> SegmentContents:
-        return (_summary if span.growing else _cached_summary)(self._folder.url, span)
+    def _get_summary(self, span: _SegmentSpan) -> SegmentContents:
+        if span.growing:
+            return _read_summary(self._folder.url, span)
+        return _read_cached_summary(self._folder.url, span)
 
 
 class JobMetricReader:
@@ -220,83 +242,99 @@ class JobMetricReader:
     """
 
     def __init__(self, storage_url: str) -> None:
-        self._first = SegmentStore(storage_url)
-        self._last = SegmentStore(storage_url, is_last_rank=True)
+        self._first_rank = SegmentStore(storage_url)
+        self._last_rank = SegmentStore(storage_url, is_last_rank=True)
 
     def names(self) -> list[str]:
-        return sorted({*self._first.names(), *self._last.names()})[:MAX_NAMES]
+        return sorted({*self._first_rank.names(), *self._last_rank.names()})[:MAX_NAMES]
 
     def overview(
         self, names: Collection[str], first: int, last: int, points: int
     ) -> dict[str, SeriesArray]:
-        found = self._first.overview(names, first, last, points)
-        if (not names or len(found) < len(names)) and (others := self._list_others(names)):
-            found |= self._last.overview(others, first, last, points)
-        return dict(sorted(found.items()))
+        """Return the steps ``first`` to ``last`` in at most ``points`` buckets per metric."""
+        metrics = self._first_rank.overview(names, first, last, points)
+        may_lack_some = not names or len(metrics) < len(names)  # no names select all metrics
+        if may_lack_some:
+            other_names = self._list_only_of_last_rank(names)
+            if other_names:
+                metrics |= self._last_rank.overview(other_names, first, last, points)
+        return dict(sorted(metrics.items()))
 
     def page(self, names: Collection[str], first: int) -> tuple[dict[str, SeriesArray], int | None]:
-        pages = [self._first.page(names, first)]
-        others = self._list_others(names)
-        if others:
-            pages.append(self._last.page(others, first))
-        following = min((step for _, step in pages if step is not None), default=None)
-        last = MAX_STEP if following is None else following - 1
-        return {
-            name: part
-            for found, _ in pages
-            for name, series in found.items()
-            if len(part := slice_series(series, first, last))
-        }, following
+        """Return a page of points from step ``first`` on, and the next page's first step.
 
-    def _list_others(self, names: Collection[str]) -> set[str]:
-        others = {name for name in self._last.names() if not names or name in names}
-        return others and others.difference(self._first.names())
+        That step is None after the last page.
+        """
+        pages = [self._first_rank.page(names, first)]
+        other_names = self._list_only_of_last_rank(names)
+        if other_names:
+            pages.append(self._last_rank.page(other_names, first))
+        # The pages of the two ranks may end at different steps, so we cut both at the earlier one.
+        next_step = min((step for _, step in pages if step is not None), default=None)
+        last = MAX_STEP if next_step is None else next_step - 1
+        metrics: dict[str, SeriesArray] = {}
+        for page_metrics, _ in pages:
+            metrics |= _slice_metrics(page_metrics, first, last)
+        return metrics, next_step
+
+    def _list_only_of_last_rank(self, names: Collection[str]) -> set[str]:
+        """Return those of the selected metrics that the last rank has, but rank 0 lacks."""
+        of_last_rank = {name for name in self._last_rank.names() if not names or name in names}
+        if not of_last_rank:
+            return set()
+        return of_last_rank.difference(self._first_rank.names())
 
 
-def _place(file: StoredFile) -> tuple[int, int, int, bool]:
-    """Return a segment's attempt, generation and first step, and whether it is merged."""
+def _parse_name(file: StoredFile) -> _SegmentKey:
     attempt, generation, step, kind = _NAME.findall(file.name)[0]
-    return int(attempt), int(generation), int(step), kind == "merged"
+    return _SegmentKey(int(attempt), int(generation), int(step), is_merged=kind == "merged")
 
 
-def _spans(files: Sequence[StoredFile], first: int, last: int) -> list[_SegmentSpan]:
+def _plan_spans(files: Sequence[StoredFile], first: int, last: int) -> list[_SegmentSpan]:
     """Return which segment provides which of the steps ``first`` to ``last``, oldest first."""
     spans = []
-    # Only a job that fills the folder itself has more.
-    for file in reversed(files[-5 * MAX_SEGMENTS :]):
+    newest_files = files[-5 * MAX_SEGMENTS :]  # only a job that fills the folder itself has more
+    # A segment replaces all earlier ones from its first step on, so we go backward.
+    for file in reversed(newest_files):
         step, kind = file.name.rpartition("-s")[2].split(".")
-        start = 0 if kind == "merged" else int(step)
-        if max(first, start) <= last:
+        segment_start = 0 if kind == "merged" else int(step)
+        span_start = max(first, segment_start)
+        if span_start <= last:
+            from_start = first <= segment_start
             spans.append(
-                _SegmentSpan(file, max(first, start), last, first <= start, file is files[-1])
+                _SegmentSpan(file, span_start, last, from_start, growing=file is files[-1])
             )
-            last = start - 1
+            last = segment_start - 1
     return spans[::-1]
 
 
-def _summary(url: str, span: _SegmentSpan) -> SegmentContents:
-    stored = _read(url, span.file, summary=True)
-    return (
-        stored
-        if span.from_start and stored.last_step <= span.last
-        else summarize_metrics(_points(url, span))
-    )
+def _read_summary(url: str, span: _SegmentSpan) -> SegmentContents:
+    """Return the segment's stored summary. For only a part of the segment, compute one."""
+    stored = _read_segment(url, span.file, summary=True)
+    if span.from_start and stored.last_step <= span.last:
+        return stored
+    return summarize_metrics(_read_points(url, span))
 
 
 # About 50 KB each; the key includes the file's size and inode.
-_cached_summary = lru_cache(maxsize=5 * MAX_SEGMENTS)(_summary)
+_read_cached_summary = lru_cache(maxsize=5 * MAX_SEGMENTS)(_read_summary)
 
 
-def _points(url: str, span: _SegmentSpan) -> dict[str, SeriesArray]:
-    stored = _read(url, span.file, summary=False).series
-    return {
-        name: part
-        for name, series in stored.items()
-        if len(part := slice_series(series, span.first, span.last))
-    }
+def _read_points(url: str, span: _SegmentSpan) -> dict[str, SeriesArray]:
+    metrics = _read_segment(url, span.file, summary=False).series
+    return _slice_metrics(metrics, span.first, span.last)
 
 
-def _read(url: str, file: StoredFile, *, summary: bool) -> SegmentContents:
+def _slice_metrics(
+    metrics: Mapping[str, SeriesArray], first: int, last: int
+) -> dict[str, SeriesArray]:
+    """Return the steps ``first`` to ``last`` of each metric that has any of them."""
+    sliced = {name: slice_series(series, first, last) for name, series in metrics.items()}
+    return {name: series for name, series in sliced.items() if len(series)}
+
+
+def _read_segment(url: str, file: StoredFile, *, summary: bool) -> SegmentContents:
+    """Return a segment's summary, or all its points. A damaged segment counts as empty."""
     with open_folder(url).open(file.name) as opened:
         try:
             return decode_segment(opened.read, summary=summary)

@@ -15,19 +15,17 @@ from workers.contract.agent_messages import LossRise
 from workers.metrics.loss_jumps import STAGE, MetricArray, is_loss, select_stage_series
 from workers.metrics.series import EMPTY, MEAN, STEP, SeriesArray
 
-# Values in a level, which is their median; high levels in a row.
-BLOCK = 25
-LASTING = 3
-# A high level exceeds both factors, and the last number.
+BLOCK = 25  # a level is the median of this many values
+LASTING = 3  # a rise has this many high levels in a row
+LEVELS_BEFORE = 3  # and at least this many levels before them
+# A high level exceeds the start and the lowest level by these factors, and is not near zero.
 ABOVE_START = 2.0
 ABOVE_LOWEST = 5.0
 NEAR_ZERO = 0.01
-FALLEN = 0.95  # the lowest level as a share of the start
-# A calm level exceeds the lowest before it by this share of the start at most; so many must be
-# calm.
-WOBBLE = 0.25
-CALM_SHARE = 0.9
-# That we remember.
+FALLEN = 0.95  # before a rise, the lowest level must be below this share of the start
+WOBBLE = 0.25  # a calm level exceeds the lowest before it by at most this share of the start
+CALM_SHARE = 0.9  # a calm loss has at least this share of calm levels
+# We remember this many of the first and of the newest values of each loss.
 FIRST_VALUES = 8 * BLOCK
 RECENT_VALUES = 80 * BLOCK
 MAX_LOSSES = 16
@@ -39,7 +37,7 @@ class LossRiseWatch:
     def __init__(self, generation: int) -> None:
         self._generation = generation
         self._stage = 1.0
-        self._step = 0.0
+        self._newest_step = 0.0
         self._losses: dict[str, SeriesArray] = {}
 
     def add(self, metrics: Mapping[str, SeriesArray]) -> LossRise | None:
@@ -47,87 +45,102 @@ class LossRiseWatch:
 
         Return a rise that they have proved.
         """
-        known_step = self._step
-        self._step = max(
-            [known_step, *(series[-1, STEP] for series in metrics.values() if len(series))]
-        )
+        known_step = self._newest_step
+        last_steps = [series[-1, STEP] for series in metrics.values() if len(series)]
+        self._newest_step = max([known_step, *last_steps])
         stages = metrics.get(STAGE, EMPTY)
-        if len(stages) and stages[-1, MEAN] != self._stage:
+        if len(stages) and stages[-1, MEAN] != self._stage:  # a new stage is another training
             self._stage = stages[-1, MEAN]
             self._losses = {}
         for name in filter(is_loss, metrics):
             if name in self._losses or len(self._losses) < MAX_LOSSES:
-                # Each flush repeats its whole segment.
-                unseen = metrics[name][metrics[name][:, STEP].searchsorted(known_step) :]
+                # Each flush repeats its whole segment, so skip to the steps that we don't know.
+                series = metrics[name]
+                unseen = series[series[:, STEP].searchsorted(known_step) :]
                 new = select_stage_series({**metrics, name: unseen}, name, self._stage)
                 new = new[(new[:, STEP] > known_step) & np.isfinite(new[:, MEAN])]
-                self._losses[name] = np.concatenate([_shorten(self._losses.get(name, EMPTY)), new])
-        return next(
-            filter(None, (self._find_rise(name, known_step) for name in self._losses)), None
-        )
+                remembered = _drop_middle(self._losses.get(name, EMPTY))
+                self._losses[name] = np.concatenate([remembered, new])
+        for name in self._losses:
+            rise = self._find_rise(name, known_step)
+            if rise:
+                return rise
+        return None
 
     def _find_rise(self, name: str, known_step: float) -> LossRise | None:
+        """Return the first rise of this loss that the steps after ``known_step`` have proved.
+
+        A rise is LASTING high levels in a row, after all losses had been calm and this one had
+        fallen.
+        """
         series = self._losses[name]
-        if len(series) < (LASTING + 3) * BLOCK:
+        if len(series) < (LEVELS_BEFORE + LASTING) * BLOCK:
             return None
         levels = _find_levels(series)
-        start = _find_start(series)
-        is_high = levels > np.maximum(
-            ABOVE_LOWEST * np.minimum.accumulate(levels), max(ABOVE_START * start, NEAR_ZERO)
+        start_level = _find_start_level(series)
+        lowest_so_far = np.minimum.accumulate(levels)
+        high_limit = np.maximum(
+            ABOVE_LOWEST * lowest_so_far, max(ABOVE_START * start_level, NEAR_ZERO)
         )
-        for first in np.flatnonzero(is_high[1:] & ~is_high[:-1]) + 1:
+        is_high = levels > high_limit
+        turns_high = np.flatnonzero(is_high[1:] & ~is_high[:-1]) + 1
+        for first in turns_high:
             end = first + LASTING
-            lowest = levels[:first].min()
-            if (
-                first < 3
-                or is_high[first:end].sum() < LASTING
-                or series[end * BLOCK - 1, STEP] <= known_step
-            ):
+            if first < LEVELS_BEFORE or is_high[first:end].sum() < LASTING:
                 continue
-            before = series[(first - 1) * BLOCK, STEP]
-            if lowest < FALLEN * start and all(
-                _is_calm(each[each[:, STEP] < before]) for each in self._losses.values()
-            ):
-                good_step = _find_good_step(series, levels[:first], lowest + WOBBLE * start)
-                bad_step = int(series[end * BLOCK - 1, STEP])
+            bad_step = series[end * BLOCK - 1, STEP]
+            if bad_step <= known_step:  # an earlier call has judged this rise
+                continue
+            lowest = levels[:first].min()
+            had_fallen = lowest < FALLEN * start_level
+            calm_until = series[(first - 1) * BLOCK, STEP]  # the rise may begin in the block before
+            earlier_losses = (loss[loss[:, STEP] < calm_until] for loss in self._losses.values())
+            if had_fallen and all(map(_is_calm, earlier_losses)):
+                good_step = _find_good_step(series, levels[:first], lowest + WOBBLE * start_level)
+                highest = levels[first:end].max()
                 return LossRise(
-                    self._generation,
-                    name,
-                    good_step,
-                    bad_step,
-                    float(lowest),
-                    float(levels[first:end].max()),
+                    self._generation, name, good_step, int(bad_step), float(lowest), float(highest)
                 )
         return None
 
 
-def _shorten(series: SeriesArray) -> SeriesArray:
+def _drop_middle(series: SeriesArray) -> SeriesArray:
+    """Shorten a series to its first and its newest values, by dropping whole blocks."""
     surplus = max(0, len(series) - FIRST_VALUES - RECENT_VALUES) // BLOCK * BLOCK
     return np.delete(series, slice(FIRST_VALUES, FIRST_VALUES + surplus), axis=0)
 
 
 def _find_levels(series: SeriesArray) -> MetricArray:
-    return np.asarray(
-        np.median(series[: len(series) // BLOCK * BLOCK, MEAN].reshape(-1, BLOCK), axis=1)
-    )
+    """Return the median of each whole block of BLOCK values."""
+    whole_length = len(series) // BLOCK * BLOCK
+    blocks = series[:whole_length, MEAN].reshape(-1, BLOCK)
+    return np.asarray(np.median(blocks, axis=1))
 
 
-def _find_start(series: SeriesArray) -> float:
-    """A loss may fall most of the way within its first block."""
+def _find_start_level(series: SeriesArray) -> float:
+    """Return the level at which a loss began.
+
+    It may fall most of the way within its first block, so we also look at its very first values.
+    """
     return float(max(np.median(series[:5, MEAN]), np.median(series[:BLOCK, MEAN])))
 
 
 def _is_calm(series: SeriesArray) -> bool:
+    """Return whether a loss is never negative, and rarely rises far above its lowest level."""
     if len(series) < BLOCK:
         return True
     levels = _find_levels(series)
-    is_calm = levels <= np.minimum.accumulate(levels) + WOBBLE * _find_start(series)
+    is_calm = levels <= np.minimum.accumulate(levels) + WOBBLE * _find_start_level(series)
     return bool(series[:, MEAN].min() >= 0 and is_calm.mean() >= CALM_SHARE)
 
 
 def _find_good_step(series: SeriesArray, levels: MetricArray, limit: float) -> int:
-    """Return the step whose weights gave the last low value of the last low level, or of the block
-    after it.
+    """Return the last step whose weights still gave a loss of at most ``limit``.
+
+    We search only up to the block after the last low one of ``levels``.
     """
-    end = (np.flatnonzero(levels <= limit)[-1] + 2) * BLOCK
-    return int(series[np.flatnonzero(series[:end, MEAN] <= limit)[-1], STEP]) - 1
+    last_low_block = np.flatnonzero(levels <= limit)[-1]
+    search_end = (last_low_block + 2) * BLOCK
+    last_low_value = np.flatnonzero(series[:search_end, MEAN] <= limit)[-1]
+    # A step computes its loss with the weights of the step before.
+    return int(series[last_low_value, STEP]) - 1

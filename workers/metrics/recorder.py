@@ -1,9 +1,8 @@
-"""Copies the metric buffers of one node to the job's history in storage, in a thread that may hang
-with that storage.
+"""Copies the metric buffers of one node to the job's history in storage.
 
-Values stay in the buffer until their segment is full. Until then, each flush rewrites that segment,
-because object stores cannot append. So the buffer holds all state, and a new agent continues where
-a killed one stopped.
+It does so in a thread, which may hang with that storage. Values stay in the buffer until their
+segment is full. Until then, each flush rewrites that segment, because object stores cannot append.
+So the buffer holds all state, and a new agent continues where a killed one stopped.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ CHECK_S = 2.0  # for the check of a resume that came just before the job's end
 
 
 class _MetricBufferReader:
-    """The agent's side of a metric buffer.
+    """The agent's side of a metric buffer: a ring in shared memory that a rank fills.
 
     It does not map the file, because a script that truncates it would crash the agent.
     """
@@ -65,6 +64,7 @@ class _MetricBufferReader:
         self.stored = -1  # how many of its values are in storage; -1 before the first flush
 
     def header(self) -> tuple[int, ...]:
+        """Return the first step, and the counts of names, written values and freed values."""
         return HEADER.unpack(self._read(0, HEADER.size))
 
     def names(self, count: int) -> list[str]:
@@ -72,19 +72,22 @@ class _MetricBufferReader:
         return [name.decode(errors="replace") for (name,) in NAME.iter_unpack(slots)]
 
     def values(self, start: int, count: int) -> NDArray[np.float64]:
-        """Return an array of shape (count, 4) with the fields of VALUE."""
-        data = self._read(
-            VALUES_AT + start % CAPACITY * VALUE.size,
-            min(count, CAPACITY - start % CAPACITY) * VALUE.size,
-        )
-        return np.frombuffer(data + self._read(VALUES_AT, count * VALUE.size - len(data))).reshape(
-            -1, 4
-        )
+        """Return ``count`` values from number ``start`` on, as an array of shape (count, 4).
+
+        A row has the step, the time, the number of the metric's name, and the metric's value.
+        """
+        position = start % CAPACITY
+        count_until_wrap = min(count, CAPACITY - position)
+        data = self._read(VALUES_AT + position * VALUE.size, count_until_wrap * VALUE.size)
+        data += self._read(VALUES_AT, count * VALUE.size - len(data))  # from the ring's start
+        return np.frombuffer(data).reshape(-1, 4)
 
     def free(self, count: int) -> None:
+        """Tell the rank that it may overwrite the first ``count`` values."""
         os.pwrite(self.file, count.to_bytes(8, sys.byteorder), FREED * 8)
 
     def _read(self, at: int, size: int) -> bytes:
+        """Read ``size`` bytes at an offset. Fill up with zeros if the file was truncated."""
         return os.pread(self.file, size, at).ljust(size, b"\0")
 
 
@@ -106,15 +109,16 @@ class MetricRecorder:
         self._mask = mask
         self.check = LossJumpCheck()
         self.rise: LossRise | None = None  # the newest
-        self._waiting: list[threading.Event] = []  # for the next flush
+        self._flush_waiters: list[threading.Event] = []  # for the next flush
         # By generation, and whether it is the last rank's.
         self._buffers: dict[tuple[int, bool], _MetricBufferReader] = {}
-        # For ``_buffers`` and ``_waiting``; never held while we use storage.
+        # For ``_buffers`` and ``_flush_waiters``; never held while we use storage.
         self._lock = threading.Lock()
         self._wake = threading.Event()
-        self._finished = -1  # set by ``finish_check``
-        self._deadline = 0.0  # set by ``close``
-        self._failing = self._is_draining = False
+        self._finished_generation = -1  # set by ``finish_check``
+        self._close_deadline = 0.0  # set by ``close``
+        self._is_failing = False
+        self._is_draining = False
         self._thread = threading.Thread(target=self._run, name="keepstep-metrics", daemon=True)
 
     def start(self) -> None:
@@ -124,13 +128,11 @@ class MetricRecorder:
         self._wake.set()
 
     def finish_check(self, generation: int) -> None:
-        """Wait until the checks have seen all values of the job's last ``generation``, at most
-        CHECK_S seconds.
-        """
-        self._finished = generation
+        """Wait at most CHECK_S until the checks have seen all values of the last ``generation``."""
+        self._finished_generation = generation
         flushed = threading.Event()
         with self._lock:
-            self._waiting.append(flushed)
+            self._flush_waiters.append(flushed)
         self.flush_soon()
         flushed.wait(CHECK_S)
 
@@ -140,12 +142,13 @@ class MetricRecorder:
         Once this returns, the caller may remove the node's shared memory.
         """
         self._open_buffers()
-        self._deadline = time.monotonic() + CLOSE_S
+        self._close_deadline = time.monotonic() + CLOSE_S
         self.flush_soon()
 
     def drain(self) -> None:
-        """Instead of ``start``: remove the buffers that a lost attempt has left, and store their
-        values in the background.
+        """Remove the buffers of a lost attempt, and store their values in the background.
+
+        Call it instead of ``start``.
         """
         self.close()
         for buffer in self._buffers.values():
@@ -155,37 +158,42 @@ class MetricRecorder:
 
     def settle(self) -> None:
         """Wait for the last flush, until at most CLOSE_S seconds after ``close``."""
-        self._thread.join(max(0.0, self._deadline - time.monotonic()))
+        self._thread.join(max(0.0, self._close_deadline - time.monotonic()))
 
     def _run(self) -> None:
-        while not self._deadline:
-            self._wake.wait(BUSY_FLUSH_S if self._try_flush() or not self._buffers else FLUSH_S)
+        """Flush regularly until ``close``. Then flush the rest, and close the buffers."""
+        while not self._close_deadline:
+            has_begun_segment = self._try_flush()
+            is_busy = has_begun_segment or not self._buffers
+            self._wake.wait(BUSY_FLUSH_S if is_busy else FLUSH_S)
             self._wake.clear()
         self._try_flush()
-        while self._failing and time.monotonic() + FLUSH_S < self._deadline:
+        while self._is_failing and time.monotonic() + FLUSH_S < self._close_deadline:
             time.sleep(FLUSH_S)
             self._try_flush()
         with self._lock:
             while self._buffers:
-                os.close(self._buffers.popitem()[1].file)
+                _, buffer = self._buffers.popitem()
+                os.close(buffer.file)
 
     def _try_flush(self) -> bool:
+        """Flush, and wake the waiters even if that fails. Return whether a segment began."""
         with self._lock:
-            waiting = self._waiting
-            self._waiting = []
+            waiters = self._flush_waiters
+            self._flush_waiters = []
         try:
-            busy = self.flush()
-            self._failing = False
-            if waiting:
-                self._find_earlier_rise(self._finished)
+            has_begun_segment = self.flush()
+            self._is_failing = False
+            if waiters:  # only ``finish_check`` waits, so the job is ending
+                self._find_earlier_rise(self._finished_generation)
         except Exception as error:  # storage libraries raise many types
-            if not self._failing:
+            if not self._is_failing:
                 _log.warning("storing metrics failed; KeepStep keeps trying: %s", error)
-            busy = False
-            self._failing = True
-        for flushed in waiting:
+            has_begun_segment = False
+            self._is_failing = True
+        for flushed in waiters:
             flushed.set()
-        return busy
+        return has_begun_segment
 
     def flush(self) -> bool:
         """Store all new values, and remove the buffers of earlier generations.
@@ -193,116 +201,128 @@ class MetricRecorder:
         Returns whether a segment began. Raises storage's errors.
         """
         buffers = self._open_buffers()
-        began = False
+        newest_generation = max((generation for generation, _ in buffers), default=0)
+        has_begun_segment = False
         for generation, buffer in buffers:
-            began |= buffer.stored < 0 < buffer.header()[FIRST_STEP]
+            is_first_flush = buffer.stored < 0
+            if is_first_flush and buffer.header()[FIRST_STEP] > 0:
+                has_begun_segment = True
             while self._store_segment(generation, buffer):
-                began = True
-            if generation < buffers[-1][0] and not self._is_draining:
+                has_begun_segment = True
+            if generation < newest_generation and not self._is_draining:
                 with self._lock:
                     buffer.path.unlink(missing_ok=True)
                     os.close(self._buffers.pop((generation, buffer.is_last_rank)).file)
-        self.check.compare(newest=buffers[-1][0] if buffers else 0)
-        for is_last_rank in {buffer.is_last_rank for _, buffer in buffers if began}:
-            SegmentStore(self._url, is_last_rank=is_last_rank).compact()
-        return began
+        self.check.compare(newest=newest_generation)
+        if has_begun_segment:
+            for is_last_rank in {buffer.is_last_rank for _, buffer in buffers}:
+                SegmentStore(self._url, is_last_rank=is_last_rank).compact()
+        return has_begun_segment
 
     def _open_buffers(self) -> list[tuple[int, _MetricBufferReader]]:
+        """Open new buffers, and return all open ones with their generation, the oldest first."""
         with self._lock:
-            for name in (
-                ()
-                if self._is_draining
-                else glob.glob(NodeFiles(self._shm).metrics("*").name, root_dir=self._shm)
-            ):
+            names = []
+            if not self._is_draining:  # new buffers would belong to the next attempt
+                names = glob.glob(NodeFiles(self._shm).metrics("*").name, root_dir=self._shm)
+            for name in names:
                 with contextlib.suppress(OSError, ValueError):
-                    generation, is_last_rank = int(name.split("-")[1]), name.endswith("-last")
+                    generation = int(name.split("-")[1])
+                    is_last_rank = name.endswith("-last")
                     if (generation, is_last_rank) not in self._buffers:
-                        self._buffers[generation, is_last_rank] = _MetricBufferReader(
-                            self._shm / name, is_last_rank
-                        )
+                        reader = _MetricBufferReader(self._shm / name, is_last_rank)
+                        self._buffers[generation, is_last_rank] = reader
             return [
                 (generation, buffer) for (generation, _), buffer in sorted(self._buffers.items())
             ]
 
     def _store_segment(self, generation: int, buffer: _MetricBufferReader) -> bool:
-        """Write the buffer's oldest segment if it has changed.
+        """Write the buffer's oldest segment if it has changed, and check its losses.
 
-        Returns whether another one follows.
+        Returns whether that segment is full, so that another one follows.
         """
-        first_step, _, written, freed = buffer.header()
-        if not first_step or written == buffer.stored or not 0 <= written - freed <= CAPACITY:
+        first_step, _, written_count, freed_count = buffer.header()
+        held_count = written_count - freed_count
+        is_header_valid = 0 <= held_count <= CAPACITY  # the script can overwrite it
+        if not first_step or written_count == buffer.stored or not is_header_valid:
             return False
-        values = buffer.values(freed, min(written - freed, MAX_POINTS + 1))
-        full = len(values) > MAX_POINTS
-        if full:
-            # A step stays in one segment.
-            values = values[: values[:, 0].searchsorted(values[-1, 0]) or MAX_POINTS]
+        values = buffer.values(freed_count, min(held_count, MAX_POINTS + 1))
+        is_full = len(values) > MAX_POINTS
+        if is_full:
+            # Cut before the last step, so that it stays in one segment, unless it is the only one.
+            steps = values[:, 0]
+            values = values[: steps.searchsorted(steps[-1]) or MAX_POINTS]
         names = [
             self._mask(name).encode()[:MAX_NAME_BYTES].decode(errors="ignore")
             for name in buffer.names(buffer.header()[NAMES])
         ]
-        start = int(values[0, 0]) if freed else first_step
-        metrics = _by_name(names, values)
+        segment_start = int(values[0, 0]) if freed_count else first_step
+        metrics = _split_by_name(names, values)
         self._require_mounted()
-        SegmentStore(self._url, is_last_rank=buffer.is_last_rank).write(
-            self._attempt, generation, start, metrics
-        )
+        store = SegmentStore(self._url, is_last_rank=buffer.is_last_rank)
+        store.write(self._attempt, generation, segment_start, metrics)
         if not buffer.is_last_rank:
-            self.check.add(generation, start, metrics)
-        losses = [*filter(is_loss, metrics)][:MAX_LOSSES]
+            self.check.add(generation, segment_start, metrics)
+        losses = [name for name in metrics if is_loss(name)][:MAX_LOSSES]
         if losses:
-            buffer.watch = buffer.watch or self._begin_watch(
-                generation, buffer.is_last_rank, {*losses, STAGE}, first_step
-            )
+            if buffer.watch is None:
+                buffer.watch = self._begin_watch(
+                    generation, buffer.is_last_rank, {*losses, STAGE}, first_step
+                )
             self.rise = buffer.watch.add(metrics) or self.rise
-        buffer.stored = freed + len(values)
-        if full:
+        buffer.stored = freed_count + len(values)
+        if is_full:
             buffer.free(buffer.stored)
-        return full
+        return is_full
 
     def _find_earlier_rise(self, generation: int) -> None:
-        """Check the history if a resumed generation has ended without reporting a loss, and so
-        without a watch.
+        """Look for a rise of a loss in the history, if no watch of ``generation`` has done so.
+
+        That is the case if a resumed generation ends without reporting a loss.
         """
         resume = self.check.pending.get(generation)
-        if resume is None or any(
-            buffer.watch for number, buffer in self._open_buffers() if number == generation
-        ):
+        if resume is None:
+            return
+        if any(buffer.watch for number, buffer in self._open_buffers() if number == generation):
             return
         for is_last_rank in (False, True):
-            losses = [*filter(is_loss, SegmentStore(self._url, is_last_rank=is_last_rank).names())][
-                :MAX_LOSSES
-            ]
+            names = SegmentStore(self._url, is_last_rank=is_last_rank).names()
+            losses = [name for name in names if is_loss(name)][:MAX_LOSSES]
             if losses:
                 self._begin_watch(generation, is_last_rank, {*losses, STAGE}, resume.step + 1)
 
     def _begin_watch(
         self, generation: int, is_last_rank: bool, names: set[str], first_step: int
     ) -> LossRiseWatch:
-        """Return a watch that knows the losses from before a restart.
+        """Return a watch for rising losses that already knows the values from before a restart.
 
-        Report their rise, because its alarm may have been lost.
+        If those end with a rise, report it, because its alarm may have been lost in the restart.
         """
         watch = LossRiseWatch(generation)
         history = SegmentStore(self._url, (self._attempt, generation), is_last_rank)
         if first_step > 1 and (starts := history.starts()):
             earlier = read_around_resume(history, names, min(starts.values()), first_step - 1)
-            # An older rise may only be the gap in what we have read.
-            for last in (first_step - PAST_STEPS // 2, first_step - 1):
-                rise = watch.add(
+
+            def add_steps_until(last: int) -> LossRise | None:
+                return watch.add(
                     {name: slice_series(series, 0, last) for name, series in earlier.items()}
                 )
-            self.rise = replace(rise, is_from_history=True) if rise else self.rise
+
+            # We ignore a rise in the older steps: it may only be the gap in what we have read.
+            add_steps_until(first_step - PAST_STEPS // 2)
+            rise = add_steps_until(first_step - 1)
+            if rise:
+                self.rise = replace(rise, is_from_history=True)
         return watch
 
 
-def _by_name(names: list[str], values: NDArray[np.float64]) -> dict[str, SeriesArray]:
-    """Split a buffer's values into series. If masking made two names equal, the later one wins."""
-    steps, times, numbers, readings = values.take(
-        values[:, 2].astype(np.uint16).argsort(kind="stable"), axis=0
-    ).T
-    parts = np.split(
-        build_series(steps, times.clip(0, LATEST), readings),
-        numbers.searchsorted(range(1, len(names))),
-    )
+def _split_by_name(names: list[str], values: NDArray[np.float64]) -> dict[str, SeriesArray]:
+    """Split a buffer's values into series. If masking made two names equal, the later one wins.
+
+    A row of ``values`` has the step, the time, the index in ``names``, and the metric's value.
+    """
+    order_by_name = values[:, 2].astype(np.uint16).argsort(kind="stable")
+    steps, times, name_indexes, readings = values.take(order_by_name, axis=0).T
+    points = build_series(steps, times.clip(0, LATEST), readings)
+    parts = np.split(points, name_indexes.searchsorted(range(1, len(names))))
     return {name: series for name, series in zip(names, parts, strict=False) if len(series)}

@@ -17,13 +17,12 @@ from workers.metrics.loss_jumps import STAGE, WINDOWS, LossJump, ResumePoint, fi
 from workers.metrics.series import EMPTY, STEP, SeriesArray, slice_series
 
 _log = logging.getLogger(__name__)
-# To read: the job's first steps, those before the resume, those after it.
+# We read this many steps from the job's start, from before the resume, and from after it.
 START_STEPS = 200
 PAST_STEPS = 2000
 NEW_STEPS = 200
-# To compare; to name in the warning.
-MAX_METRICS = 16
-MAX_NAMED = 3
+MAX_METRICS = 16  # that we compare
+MAX_NAMED = 3  # that the warning names
 
 
 @dataclass
@@ -32,11 +31,11 @@ class _PendingResume:
 
     spec: GroupSpec
     step: int
-    new: dict[str, SeriesArray] = field(default_factory=dict)
-    old: dict[str, SeriesArray] = field(default_factory=dict)
-    changed: bool = False  # ``new``, since the last comparison
-    complete: bool = False
-    failed: bool = False
+    new: dict[str, SeriesArray] = field(default_factory=dict)  # the first values since the resume
+    old: dict[str, SeriesArray] = field(default_factory=dict)  # the history from before it
+    changed: bool = False  # ``new`` has grown since the last comparison
+    complete: bool = False  # we need no further values
+    failed: bool = False  # reading the history has failed, and we have logged that
 
 
 class LossJumpCheck:
@@ -51,8 +50,9 @@ class LossJumpCheck:
         self.pending: dict[int, _PendingResume] = {}  # by generation
 
     def launched(self, spec: GroupSpec, generation: int, step: int) -> None:
-        """Expect the metrics of a generation that continues after ``step``. 0: from scratch, or
-        rank 0 runs on another node.
+        """Expect the metrics of a generation that continues after ``step``.
+
+        With step 0, there is nothing to check: it starts from scratch, or rank 0 runs elsewhere.
         """
         if step:
             self.pending[generation] = _PendingResume(spec, step)
@@ -60,33 +60,32 @@ class LossJumpCheck:
     def add(self, generation: int, first_step: int, metrics: Mapping[str, SeriesArray]) -> None:
         """Take all values that a generation has reported from ``first_step`` on."""
         pending = self.pending.get(generation)
-        # Also if the script has restored nothing.
+        # We ignore later segments, and a script that has restored nothing and starts over.
         if pending is None or first_step != pending.step + 1:
             return
-        names = [*filter(is_loss, metrics)][:MAX_METRICS]
-        new = {
-            name: slice_series(metrics.get(name, EMPTY), 0, pending.step + NEW_STEPS)[
-                : WINDOWS[-1]
-            ].copy()
-            for name in names
+        last_step = pending.step + NEW_STEPS
+        wanted_count = max(WINDOWS)
+        names = [name for name in metrics if is_loss(name)][:MAX_METRICS]
+        losses = {
+            name: slice_series(metrics[name], 0, last_step)[:wanted_count].copy() for name in names
         }
-        pending.changed |= sum(map(len, new.values())) > sum(
-            len(pending.new[name]) for name in pending.new.keys() - {STAGE}
-        )
-        pending.new = new | {
-            STAGE: slice_series(metrics.get(STAGE, EMPTY), 0, pending.step + NEW_STEPS).copy()
-        }
-        late = any(series[-1, STEP] >= pending.step + NEW_STEPS for series in metrics.values())
-        pending.complete = late or min(map(len, new.values()), default=0) == WINDOWS[-1]
+        known_count = sum(len(series) for name, series in pending.new.items() if name != STAGE)
+        if sum(map(len, losses.values())) > known_count:
+            pending.changed = True
+        stages = slice_series(metrics.get(STAGE, EMPTY), 0, last_step).copy()
+        pending.new = losses | {STAGE: stages}
+        is_past_last_step = any(series[-1, STEP] >= last_step for series in metrics.values())
+        has_enough_values = min(map(len, losses.values()), default=0) == wanted_count
+        pending.complete = is_past_last_step or has_enough_values
 
     def compare(self, newest: int) -> None:
-        """Compare what has been added.
+        """Compare the added values with the history, and forget the resumes that are decided.
 
         Generations before ``newest`` report nothing more. Tries again next time if storage fails.
         """
         for generation, pending in [*self.pending.items()]:
             try:
-                jumps = self._jumps(generation, pending) if pending.changed else []
+                jumps = self._find_jumps_in_history(generation, pending) if pending.changed else []
             except Exception as error:  # storage libraries raise many types
                 if not pending.failed:
                     _log.warning(
@@ -98,39 +97,46 @@ class LossJumpCheck:
                 pending.failed = True
                 continue
             if jumps:
-                self.warnings.append((generation - 1, _warning(jumps, pending.step)))
+                self.warnings.append((generation - 1, _format_warning(jumps, pending.step)))
             pending.changed = False
             if jumps or pending.complete or generation < newest:
                 del self.pending[generation]
 
-    def _jumps(self, generation: int, pending: _PendingResume) -> list[LossJump]:
+    def _find_jumps_in_history(self, generation: int, pending: _PendingResume) -> list[LossJump]:
         spec = pending.spec
         history = SegmentStore(spec.storage_url, before=(spec.attempt, generation))
         starts = history.starts()
         if not starts:  # a retry has a history of its own, and may train with other settings
             return []
-        names = pending.new.keys() - pending.old.keys()
-        if names:
-            pending.old |= read_around_resume(history, names, min(starts.values()), pending.step)
-        earlier = [first - 1 for first in starts.values() if first > min(starts.values())]
-        return find_jumps(pending.old, pending.new, ResumePoint(pending.step, earlier))
+        first_step = min(starts.values())
+        unread_names = pending.new.keys() - pending.old.keys()
+        if unread_names:
+            pending.old |= read_around_resume(history, unread_names, first_step, pending.step)
+        earlier_resumes = [start - 1 for start in starts.values() if start > first_step]
+        return find_jumps(pending.old, pending.new, ResumePoint(pending.step, earlier_resumes))
 
 
 def read_around_resume(
     history: SegmentStore, names: set[str], first: int, resumed: int
 ) -> dict[str, SeriesArray]:
-    """Return the values of the job's first steps, and those around the resume."""
-    border = max(first, resumed - PAST_STEPS)
-    ranges = ((first, min(first + START_STEPS, border) - 1), (border, resumed + NEW_STEPS))
+    """Return each value of the job's steps from ``first`` on, and around the step ``resumed``.
+
+    The middle of a long job is left out.
+    """
+    recent_from = max(first, resumed - PAST_STEPS)
+    start_range = (first, min(first + START_STEPS, recent_from) - 1)
+    recent_range = (recent_from, resumed + NEW_STEPS)
     parts = [
-        history.overview(names, low, high, high - low + 1) for low, high in ranges if low <= high
+        history.overview(names, low, high, points=high - low + 1)
+        for low, high in (start_range, recent_range)
+        if low <= high
     ]
     return {
         name: np.concatenate([EMPTY, *(part.get(name, EMPTY) for part in parts)]) for name in names
     }
 
 
-def _warning(jumps: list[LossJump], step: int) -> str:
+def _format_warning(jumps: list[LossJump], step: int) -> str:
     changes = "; ".join(
         f"`{jump.metric}` went from {jump.old:.4g} to {jump.new:.4g}" for jump in jumps[:MAX_NAMED]
     )

@@ -57,6 +57,7 @@ class SegmentContents:
 
 
 def summarize_metrics(metrics: Mapping[str, SeriesArray]) -> SegmentContents:
+    """Shrink the series so that they have about SUMMARY_POINTS points together."""
     levels = {
         name: choose_level(series, SUMMARY_POINTS // len(metrics))
         for name, series in metrics.items()
@@ -71,6 +72,7 @@ def summarize_metrics(metrics: Mapping[str, SeriesArray]) -> SegmentContents:
 
 def encode_segment(metrics: Mapping[str, SeriesArray]) -> bytes:
     summary = summarize_metrics(metrics)
+    # For each metric: its name, its summary's level, and its points in the summary and in all.
     index = [
         [name, summary.levels[name], len(summary.series[name]), len(series)]
         for name, series in metrics.items()
@@ -92,18 +94,22 @@ def decode_segment(read: Callable[[int], bytes], *, summary: bool) -> SegmentCon
     ``read`` returns the next bytes of the file. Raises DamagedSegmentError.
     """
     try:
-        index, data = json.loads(_block(read, _MAX_INDEX)), _block(read)
-        counts = {name: int(few if summary else count) for name, _, few, count in index}
-        _require(
-            len(counts) <= MAX_NAMES
-            and sum(counts.values()) <= (SUMMARY_POINTS if summary else MAX_POINTS)
-        )
+        index = json.loads(_read_block(read, _MAX_INDEX))
+        summary_block = _read_block(read)
+        counts = {
+            name: int(summary_count if summary else full_count)
+            for name, _level, summary_count, full_count in index
+        }
+        total_count = sum(counts.values())
+        _require(len(counts) <= MAX_NAMES)
+        _require(total_count <= (SUMMARY_POINTS if summary else MAX_POINTS))
         _require(
             all(
                 len(name.encode()) <= MAX_NAME_BYTES and count > 0 for name, count in counts.items()
             )
         )
-        points = _unpack(data if summary else _block(read), sum(counts.values()))
+        points = _unpack(summary_block if summary else _read_block(read), total_count)
+        # The points of the metrics follow each other, in the order of the index.
         series = {
             name: points[end - counts[name] : end]
             for name, end in zip(counts, accumulate(counts.values()), strict=True)
@@ -124,35 +130,41 @@ def decode_segment(read: Callable[[int], bytes], *, summary: bool) -> SegmentCon
         raise DamagedSegmentError(type(error).__name__) from error
 
 
-def _block(read: Callable[[int], bytes], limit: int = _MAX_BLOCK) -> bytes:
+def _read_block(read: Callable[[int], bytes], limit: int = _MAX_BLOCK) -> bytes:
+    """Read and decompress the next block. It may have ``limit`` bytes, packed or not."""
+    packed_size = int.from_bytes(read(4))
     stream = zlib.decompressobj()
-    data = stream.decompress(read(min(int.from_bytes(read(4)), limit)), limit)
+    data = stream.decompress(read(min(packed_size, limit)), limit)
     _require(stream.eof)  # zlib verifies its checksum at the end
     return data
 
 
 def _pack(series: Iterable[SeriesArray]) -> bytes:
-    """Store steps and milliseconds as differences, and bytes of the same significance together.
+    """Return the points of all series as bytes that compress well.
 
-    Both help compression.
+    Steps and milliseconds are stored as differences, and bytes of the same significance together.
     """
     points = np.concatenate([EMPTY, *series])
-    differences = np.diff(np.rint(points[:, :MEAN] * (1, 1000)).astype("<i8"), axis=0, prepend=0)
-    values = points[:, MEAN : MEAN + 1 if (points[:, COUNT] == 1).all() else None].astype("<f4")
-    return b"".join(
-        np.ascontiguousarray(part).view(np.uint8).T.tobytes() for part in (differences, values)
-    )
+    steps_and_ms = np.rint(points[:, :MEAN] * (1, 1000)).astype("<i8")
+    differences = np.diff(steps_and_ms, axis=0, prepend=0)
+    # For single values, the minimum, maximum and count follow from the mean.
+    has_only_single_values = (points[:, COUNT] == 1).all()
+    values = points[:, MEAN : MEAN + 1] if has_only_single_values else points[:, MEAN:]
+    parts = (differences, values.astype("<f4"))
+    return b"".join(np.ascontiguousarray(part).view(np.uint8).T.tobytes() for part in parts)
 
 
 def _unpack(data: bytes, count: int) -> SeriesArray:
+    """Undo ``_pack`` for ``count`` points, and check them. Raises DamagedSegmentError."""
     _require(len(data) in (count * _VALUE_BYTES, count * _BUCKET_BYTES))
     if not count:
         return EMPTY
     rows = np.frombuffer(data, np.uint8).reshape(-1, count).T.copy()
-    points = np.hstack(
-        [rows[:, :16].view("<i8").cumsum(axis=0) / (1, 1000), rows[:, 16:].view("<f4")]
-    )
-    if len(data) == count * _VALUE_BYTES:
+    # A row has two 8-byte differences, of the step and of the milliseconds, and then floats.
+    steps_and_seconds = rows[:, :16].view("<i8").cumsum(axis=0) / (1, 1000)
+    points = np.hstack([steps_and_seconds, rows[:, 16:].view("<f4")])
+    has_only_single_values = len(data) == count * _VALUE_BYTES
+    if has_only_single_values:
         points = build_series(*points.T)
     _require(points[:, STEP].min() > 0 and points[:, STEP].max() <= MAX_STEP)
     _require(points[:, TIME].min() >= 0 and points[:, TIME].max() <= LATEST)

@@ -40,7 +40,9 @@ def choose_level(series: SeriesArray, points: int) -> int:
     """Return the lowest level at which the series has at most ``points`` buckets."""
     if len(series) <= points:
         return 0
-    level = int(np.partition(_borders(series), -points)[-points]).bit_length()
+    # Only ``points - 1`` pairs of neighbors may stay apart, so the next widest pair must merge.
+    widest_to_merge = np.partition(_neighbor_distances(series), -points)[-points]
+    level = int(widest_to_merge).bit_length()
     return max(1, level)  # level 0 merges nothing, and a forged series can repeat a step
 
 
@@ -48,8 +50,10 @@ def coarsen_series(series: SeriesArray, level: int) -> SeriesArray:
     """Merge the points that share a bucket of ``level``."""
     if not level or not len(series):
         return series
-    starts = np.append(0, np.flatnonzero(_borders(series) >> level) + 1)
-    merged: SeriesArray = series[np.append(starts[1:], len(series)) - 1]
+    # The indexes of the first and the last point in each bucket.
+    starts = np.append(0, np.flatnonzero(_neighbor_distances(series) >> level) + 1)
+    lasts = np.append(starts[1:], len(series)) - 1
+    merged: SeriesArray = series[lasts]  # a copy, with the step and time of each last point
     merged[:, COUNT] = np.add.reduceat(series[:, COUNT], starts)
     merged[:, MEAN] = np.add.reduceat(series[:, MEAN] * series[:, COUNT], starts) / merged[:, COUNT]
     merged[:, MIN] = np.fmin.reduceat(series[:, MIN], starts)
@@ -57,10 +61,10 @@ def coarsen_series(series: SeriesArray, level: int) -> SeriesArray:
     return merged
 
 
-def _borders(series: SeriesArray) -> NDArray[np.int64]:
-    """Return a number for each pair of neighbors.
+def _neighbor_distances(series: SeriesArray) -> NDArray[np.int64]:
+    """Return the XOR of the steps, counted from 0, for each pair of neighboring points.
 
-    Its bit length is the lowest level at which they share a bucket.
+    Its bit length is the lowest level at which the two share a bucket.
     """
     offsets = series[:, STEP].astype(np.int64) - 1
     return offsets[1:] ^ offsets[:-1]
@@ -74,19 +78,20 @@ class SeriesDownsampler:
 
     def __init__(self, points: int, level: int = 0) -> None:
         self.level = level
-        self._points = points
+        self._max_points = points
         self._pieces = [EMPTY]
-        self._length = 0
+        self._points_since_shrink = 0
 
     def add(self, piece: SeriesArray) -> None:
         # A view would keep all other metrics of its segment in memory.
         self._pieces.append(piece.copy())
-        self._length += len(piece)
-        if self._length > 4 * self._points:
+        self._points_since_shrink += len(piece)
+        if self._points_since_shrink > 4 * self._max_points:  # shrink now and then, to bound memory
             self._pieces = [self.result()]
-            self._length = 0
+            self._points_since_shrink = 0
 
     def result(self) -> SeriesArray:
+        """Return all pieces so far as one series that is short enough."""
         joined = np.concatenate(self._pieces)
-        self.level = max(self.level, choose_level(joined, self._points))
+        self.level = max(self.level, choose_level(joined, self._max_points))
         return coarsen_series(joined, self.level)

@@ -11,42 +11,41 @@ LOOPBACK = "lo"
 
 
 def find_interface(address: str) -> str | None:
-    """Return the interface with the node's address in Ray; None if there is none, so that libraries
-    choose by host name.
+    """Return the network interface that has the node's address in Ray.
+
+    Return None if there is none, so that libraries choose by host name.
     """
     if address.startswith("127."):
         return LOOPBACK
-    interfaces = psutil.net_if_addrs()
-    return next(
-        (
-            name
-            for name, addresses in interfaces.items()
-            if any(a.address.split("%")[0] == address for a in addresses)
-        ),
-        None,
-    )
+    for name, entries in psutil.net_if_addrs().items():
+        if any(_strip_zone(entry.address) == address for entry in entries):
+            return name
+    return None
 
 
 def list_source_addresses(address: str) -> tuple[str, ...]:
-    """Return all addresses from which this machine may connect to others, including ``address``,
-    the one that Ray knows.
+    """Return all addresses from which this machine may connect to others.
+
+    They include ``address``, the one that Ray knows.
     """
-    up = {name for name, stats in psutil.net_if_stats().items() if "up" in stats.flags.split(",")}
-    listed = (
-        one
-        for name, addresses in psutil.net_if_addrs().items()
-        if name.partition(":")[0] in up
-        for one in addresses
-    )
-    own = {
-        ip_address(one.address.partition("%")[0])
-        for one in listed
-        if one.family in (socket.AF_INET, socket.AF_INET6)
+    active_interfaces = {
+        name for name, stats in psutil.net_if_stats().items() if "up" in stats.flags.split(",")
     }
-    # Each container's interface adds one.
-    found = {one for one in own if not (one.version == 6 and one.is_link_local)}
-    # Ray may know a host name.
-    found |= {
-        ip_address(str(info[4][0]).partition("%")[0]) for info in socket.getaddrinfo(address, None)
-    }
-    return tuple(sorted(str(one) for one in found if not one.is_loopback))
+    sources = set()
+    for name, entries in psutil.net_if_addrs().items():
+        if name.partition(":")[0] not in active_interfaces:  # "eth0:1" is an alias of "eth0"
+            continue
+        for entry in entries:
+            if entry.family in (socket.AF_INET, socket.AF_INET6):
+                source = ip_address(_strip_zone(entry.address))
+                # Skip link-local IPv6 addresses, because each container's interface adds one.
+                if not (source.version == 6 and source.is_link_local):
+                    sources.add(source)
+    for *_, socket_address in socket.getaddrinfo(address, None):  # Ray may know a host name
+        sources.add(ip_address(_strip_zone(str(socket_address[0]))))
+    return tuple(sorted(str(source) for source in sources if not source.is_loopback))
+
+
+def _strip_zone(address: str) -> str:
+    """Remove the zone from an IPv6 address such as "fe80::1%eth0"."""
+    return address.partition("%")[0]

@@ -30,21 +30,22 @@ _RESET = struct.pack("ii", 1, 0)  # closes without leaving a socket in TIME_WAIT
 
 
 def silence_limit(seconds: float) -> float:
-    """Return the seconds of silence after which this node counts as cut off, if that is ``seconds``
-    on a real network.
+    """Return after how many seconds of silence this node counts as cut off.
 
-    A cluster on one machine has no network that could fail. There, silence means that it is busy or
-    a process has died.
+    That is ``seconds`` on a real network. A cluster on one machine has no network that could fail,
+    so it has no limit. There, silence means that the machine is busy, or that a process has died.
     """
     return math.inf if is_only_machine() else seconds
 
 
 class _LinkProbe:
+    """Probes the link to one neighbor with TCP handshakes, and measures how long it is silent."""
+
     def __init__(self, address: PeerAddress) -> None:
         self.address = address
         self.worked = False
         self.silent_s = 0.0
-        self._since = 0.0  # when the first unanswered probe began
+        self._silent_since = 0.0  # when the first unanswered probe began
         self._pending: list[socket.socket] = []
 
     def repeat(self) -> None:
@@ -54,8 +55,8 @@ class _LinkProbe:
             self.worked = True
             self.close()
         if not self._pending:
-            self._since = now
-        self.silent_s = now - self._since
+            self._silent_since = now
+        self.silent_s = now - self._silent_since
         with contextlib.suppress(OSError):
             self._pending.append(self.address.connect())
         if len(self._pending) > PENDING:
@@ -83,7 +84,7 @@ class LinkMonitor:
     """
 
     def __init__(self, network_s: float | Literal["auto"]) -> None:
-        self._auto = network_s == "auto"
+        self._is_auto = network_s == "auto"
         self.limit_s = silence_limit(WITHOUT_SNAPSHOTS_S if network_s == "auto" else network_s)
         self._probes: dict[PeerAddress, _LinkProbe] = {}
 
@@ -96,16 +97,22 @@ class LinkMonitor:
         }
 
     def probe(self, restart_is_cheap: bool) -> None:
-        if self._auto and restart_is_cheap:
+        """Probe each link once. With ``network_s: auto``, a cheap restart shortens ``limit_s``."""
+        if self._is_auto and restart_is_cheap:
             self.limit_s = silence_limit(WITH_SNAPSHOTS_S)
         for probe in self._probes.values():
             probe.repeat()
 
     def broken(self) -> tuple[BrokenLink, ...]:
-        """Return the links that have been silent for ``limit_s`` seconds."""
-        first_s = min(self.limit_s, silence_limit(FIRST_CONTACT_S)) if self._auto else self.limit_s
+        """Return the links that have been silent for ``limit_s`` seconds.
+
+        With ``network_s: auto``, a link that has never worked gets at most FIRST_CONTACT_S.
+        """
+        first_contact_limit_s = self.limit_s
+        if self._is_auto:
+            first_contact_limit_s = min(self.limit_s, silence_limit(FIRST_CONTACT_S))
         return tuple(
-            BrokenLink(p.address, p.silent_s)
-            for p in self._probes.values()
-            if p.silent_s >= (self.limit_s if p.worked else first_s)
+            BrokenLink(probe.address, probe.silent_s)
+            for probe in self._probes.values()
+            if probe.silent_s >= (self.limit_s if probe.worked else first_contact_limit_s)
         )

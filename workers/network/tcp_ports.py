@@ -40,38 +40,43 @@ class PortBlock:
         """Reserve a random free block. If there is none, let the kernel choose a single port."""
         self._sockets: list[socket.socket] = []
         low, high = map(int, OUTGOING.read_text().split())
-        free = list_port_blocks(low, high)
-        random.shuffle(free)
-        self.port = next((port for port in free if self._take(host, port)), 0) or self._bind(
-            host, 0
-        )
+        candidates = list_port_blocks(low, high)
+        random.shuffle(candidates)
+        for port in candidates:
+            if self._try_reserve(host, port):
+                self.port = port
+                return
+        self.port = self._bind(host, port=0)
 
-    def _take(self, host: str, port: int) -> bool:
-        name = socket.socket(socket.AF_UNIX)
-        self._sockets.append(name)
+    def _try_reserve(self, host: str, port: int) -> bool:
+        """Reserve the block that begins at ``port``. Return False if any of it is in use."""
+        lock = socket.socket(socket.AF_UNIX)
+        self._sockets.append(lock)
         try:
-            name.bind(f"\0keepstep-port-{port}")
-            # Fails if another program listens there.
-            for each in range(port + BLOCK - 1, port - 1, -1):
-                self._bind(host, each)
+            lock.bind(f"\0keepstep-port-{port}")  # fails if another job has this block
+            for tested_port in reversed(range(port, port + BLOCK)):
+                self._bind(host, tested_port)  # fails if another program listens there
         except OSError:
             self.free()
             return False
-        for other in self._sockets[1:-1]:
-            other.close()
+        # We keep the lock, and the block's first port, which we have bound last.
+        for test_socket in self._sockets[1:-1]:
+            test_socket.close()
         return True
 
     def _bind(self, host: str, port: int) -> int:
-        self._sockets.append(socket.socket(address_family(host), socket.SOCK_STREAM))
-        self._sockets[-1].setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self._sockets[-1].bind((host, port))
-        bound: int = self._sockets[-1].getsockname()[1]
-        return bound
+        """Bind a new socket, and return its port. With port 0, the kernel chooses one."""
+        tcp_socket = socket.socket(address_family(host), socket.SOCK_STREAM)
+        self._sockets.append(tcp_socket)
+        tcp_socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        tcp_socket.bind((host, port))
+        bound_port: int = tcp_socket.getsockname()[1]
+        return bound_port
 
     def free(self) -> None:
-        for held in self._sockets:
+        for open_socket in self._sockets:
             with contextlib.suppress(OSError):
-                held.close()
+                open_socket.close()
         self._sockets.clear()
 
 

@@ -2,7 +2,8 @@
 
     preparing | start-up | first step | steps | recovery or move | repeated steps | steps | ending
 
-Time is settled only once we know what it was spent on: a silence may end in a step or in a failure.
+To settle time is to add it to its buckets for good. That happens only once we know what it was
+spent on: a silence may end in a step or in a failure. The account is settled up to its ``until``.
 Each entry begins where the last one ended, so the buckets add up by construction.
 """
 
@@ -31,7 +32,7 @@ LAST_STAGES = frozenset(
         CoordinatorState.ENDED,
     }
 )
-PHASES = {
+BUCKET_BY_PHASE = {
     RankPhase.COMPILE: Bucket.FIRST_STEP,
     RankPhase.EVAL: Bucket.BETWEEN_STEPS,
     RankPhase.SAVE: Bucket.CHECKPOINT,
@@ -51,45 +52,62 @@ def update_time_account(group: Group, now: float) -> Group:
     account = group.time_account
     if account.closed:
         return group
-    if group.ranks and group.ranks[0].generation > account.generation:
-        account = _book_start(group, account, now)
-    if group.ranks and group.ranks[0].generation == account.generation:
-        account = _book_steps(group, account, now)
-        for restart in group.generation.rank_restarts:
-            # Unlike a dead serving rank, a frozen one holds up the others.
-            if restart.incident.cause == FailureCause.HANG:
-                account = _settle(account, restart.decided_at, now, {Bucket.RECOVERY: 1.0})
-        is_ending = group.stage is CoordinatorState.ENDING
-        # No step may follow to report the evaluation.
-        if is_ending and any(rank.phase is RankPhase.EVAL for rank in group.ranks):
-            account = _settle(account, group.since, now, {Bucket.BETWEEN_STEPS: 1.0})
-    if group.ranks and group.ranks[0].rank == 0 and group.later_stage:
-        account = _book_later_stage(group, account, group.later_stage, now)
+    if group.ranks:
+        first_rank = group.ranks[0]
+        if first_rank.generation > account.generation:
+            account = _book_start(group, account, now)
+        if first_rank.generation == account.generation:  # its start is settled, maybe just now
+            account = _book_training(group, account, now)
+        # Only rank 0 counts the updates of a later stage.
+        if first_rank.rank == 0 and group.later_stage:
+            account = _book_later_stage(group, account, group.later_stage, now)
     if group.stage is CoordinatorState.ENDED:
         account = replace(_settle_pending(group, account, now), closed=True)
     if account is group.time_account:
         return group
-    return replace(group, time_account=_count_drill(group, account))
+    return replace(group, time_account=_add_drill_time(group, account))
 
 
-def _count_drill(group: Group, account: TimeAccount) -> TimeAccount:
-    """Count newly lost time toward drills, if the last failure within ``account`` was a drill."""
-    lost = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
+def _book_training(group: Group, account: TimeAccount, now: float) -> TimeAccount:
+    """Settle a generation's finished steps, and the pauses that no step will report."""
+    account = _book_steps(group, account, now)
+    for restart in group.generation.rank_restarts:
+        # Unlike a dead serving rank, a frozen one holds up the others.
+        if restart.incident.cause == FailureCause.HANG:
+            account = _settle(account, restart.decided_at, now, {Bucket.RECOVERY: 1.0})
+    is_ending = group.stage is CoordinatorState.ENDING
+    # After SIGTERM, no step may follow that would report the time of an evaluation.
+    if is_ending and any(rank.phase is RankPhase.EVAL for rank in group.ranks):
+        account = _settle(account, group.since, now, {Bucket.BETWEEN_STEPS: 1.0})
+    return account
+
+
+def _add_drill_time(group: Group, account: TimeAccount) -> TimeAccount:
+    """Add the newly lost time to ``drill_s`` if the failure that has caused it was a drill.
+
+    ``account`` is the new one, and ``group`` still has the previous one.
+    """
+    lost_buckets = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
     lost_s = sum(
         account.seconds.get(bucket, 0.0) - group.time_account.seconds.get(bucket, 0.0)
-        for bucket in lost
+        for bucket in lost_buckets
     )
     if not lost_s:
         return account
-    earlier = [incident for incident in group.history.incidents if incident.at <= account.until]
-    cause = max(earlier, key=lambda incident: incident.at, default=None)
-    return replace(account, drill_s=account.drill_s + lost_s) if cause and cause.drill else account
+    settled_incidents = [
+        incident for incident in group.history.incidents if incident.at <= account.until
+    ]
+    last_incident = max(settled_incidents, key=lambda incident: incident.at, default=None)
+    if last_incident and last_incident.drill:
+        return replace(account, drill_s=account.drill_s + lost_s)
+    return account
 
 
 def set_preparing(group: Group, preparing: str, now: float) -> Group:
-    """Record what a node prepares.
+    """Record the long work that a node does before it can get ready. An empty text means none.
 
-    Before the first ranks, that has its own bucket; later it is part of a recovery or a move.
+    Before the first ranks, that work has its own bucket, so the time is settled when it begins or
+    ends. Later it is part of a recovery or a move.
     """
     begins_or_ends = bool(preparing) != bool(group.preparing)
     has_launched = group.generation.number >= group.spec.first_generation
@@ -117,74 +135,82 @@ def build_timesheet(group: Group, now: float) -> Timesheet:
 def _settle(
     account: TimeAccount, until: float, now: float, shares: dict[Bucket, float]
 ) -> TimeAccount:
-    """Divide the time up to ``until`` by ``shares``, which add up to 1.
+    """Settle the time from ``account.until`` to ``until``, split by ``shares`` that add up to 1.
 
-    ``until`` comes from a node's clock, which may be ahead.
+    ``until`` comes from a node's clock, which may be ahead, so it is capped at ``now``.
     """
-    length = min(until, now) - account.until
-    if length <= 0:
+    length_s = min(until, now) - account.until
+    if length_s <= 0:
         return account
-    added = {
-        bucket: account.seconds.get(bucket, 0.0) + length * share
+    new_totals = {
+        bucket: account.seconds.get(bucket, 0.0) + length_s * share
         for bucket, share in shares.items()
         if share > 0
     }
-    return replace(account, until=account.until + length, seconds=account.seconds | added)
+    return replace(account, until=account.until + length_s, seconds=account.seconds | new_totals)
 
 
 def _settle_pending(group: Group, account: TimeAccount, now: float) -> TimeAccount:
+    """Settle all time up to ``now`` in its most likely bucket."""
     return _settle(account, now, now, {_guess_pending_bucket(group, account): 1.0})
 
 
-def _interruptions(group: Group) -> list[Incident]:
-    """Return the incidents that ended a generation."""
+def _list_interruptions(group: Group) -> list[Incident]:
+    """Return the incidents that ended a generation. Restarts of single ranks have a number."""
     return [incident for incident in group.history.incidents if not incident.number]
 
 
-def _gap(group: Group, account: TimeAccount, generation: int) -> Bucket:
-    """Return why no work was done between the last generation that worked and ``generation``."""
-    incidents = _interruptions(group)
+def _classify_gap(group: Group, account: TimeAccount, generation: int) -> Bucket:
+    """Return the bucket for the time between the last generation that worked and ``generation``.
+
+    After a failure, that is a recovery. Without one, it is a planned move or the attempt's start.
+    """
+    incidents = _list_interruptions(group)
     if any(account.generation <= incident.generation < generation for incident in incidents):
         return Bucket.RECOVERY
-    if account.generation >= group.spec.first_generation:
+    has_attempt_worked = account.generation >= group.spec.first_generation
+    if has_attempt_worked:
         return Bucket.MOVING
     return Bucket.RECOVERY if group.spec.follows_failure else Bucket.STARTUP
 
 
 def _book_start(group: Group, account: TimeAccount, now: float) -> TimeAccount:
-    """Settle a generation's time up to its first step.
+    """Settle a new generation's time up to the end of its first step.
 
-    A first step that a failure or a move made necessary counts toward that.
+    The first step is slow. If a failure or a move has made it necessary, it counts toward that.
     """
     ranks = group.ranks
     generation = group.ranks[0].generation
-    gap = _gap(group, account, generation)
+    gap_bucket = _classify_gap(group, account, generation)
     stepped = [rank for rank in ranks if rank.first_step_at]
-    first = min(stepped, key=lambda rank: rank.first_step_at or now, default=None)
-    awaited = (first,) if first else ranks
-    ready_at = max(rank.restored_at or rank.started_at or 0.0 for rank in awaited)
-    account = _settle(account, ready_at, now, {gap: 1.0})
-    if first is None:
+    first_to_step = min(stepped, key=lambda rank: rank.first_step_at or now, default=None)
+    # The gap ends when that rank was ready to train, or without one, when the last rank was.
+    deciding_ranks = (first_to_step,) if first_to_step else ranks
+    ready_at = max(rank.restored_at or rank.started_at or 0.0 for rank in deciding_ranks)
+    account = _settle(account, ready_at, now, {gap_bucket: 1.0})
+    if first_to_step is None:
         return _book_unmeasured(group, account, now)
-    bucket = Bucket.FIRST_STEP if gap is Bucket.STARTUP else gap
-    account = _settle(account, first.first_step_at or now, now, {bucket: 1.0})
-    restored = first.restored or first.loaded_step or 0
-    best_step = max(account.best_step, restored)
+    bucket = Bucket.FIRST_STEP if gap_bucket is Bucket.STARTUP else gap_bucket
+    account = _settle(account, first_to_step.first_step_at or now, now, {bucket: 1.0})
+    restored_step = first_to_step.restored or first_to_step.loaded_step or 0
+    best_step = max(account.best_step, restored_step)
     account = replace(account, generation=generation, best_step=best_step, times={})
-    return _reach(account, restored + 1)
+    return _advance_to_step(account, restored_step + 1)
 
 
 def _book_unmeasured(group: Group, account: TimeAccount, now: float) -> TimeAccount:
-    """Settle a generation that is over, if its script reports no steps."""
+    """Settle a generation that has ended without a step as unmeasured, if its script has none."""
     ranks = group.ranks
     generation = group.ranks[0].generation
-    if generation == group.generation.number and group.stage in RANKS_RUN:
+    is_running = generation == group.generation.number and group.stage in RANKS_RUN
+    if is_running:
         return account
+    # If the script has made steps before or was about to, this was just a start that failed.
     was_cut_short = any(rank.exit_code != 0 and rank.restored_at is not None for rank in ranks)
     if group.progress.reports_steps and (account.best_step or was_cut_short):
         return account
-    causes = [incident for incident in _interruptions(group) if incident.generation == generation]
-    ended_at = causes[0].at if causes else max(rank.ended_at or now for rank in ranks)
+    incidents = [each for each in _list_interruptions(group) if each.generation == generation]
+    ended_at = incidents[0].at if incidents else max(rank.ended_at or now for rank in ranks)
     return replace(_settle(account, ended_at, now, {Bucket.UNMEASURED: 1.0}), generation=generation)
 
 
@@ -193,93 +219,108 @@ def _find_finished_step(group: Group, now: float) -> tuple[int, float]:
 
     Once they stop, return the newest that any rank has finished.
     """
-    stepped = []
-    running = []
+    steps_of_all = []
+    steps_of_running = []
     for rank in group.ranks:
         if rank.step and rank.step_at:
-            stepped.append((rank.step, rank.step_at))
+            steps_of_all.append((rank.step, rank.step_at))
             if rank.ended_at is None:
-                running.append((rank.step, rank.step_at))
-    if running and group.stage is CoordinatorState.TRAINING:
-        return min(running)
-    return max(stepped, default=(0, now))
+                steps_of_running.append((rank.step, rank.step_at))
+    if steps_of_running and group.stage is CoordinatorState.TRAINING:
+        return min(steps_of_running)
+    return max(steps_of_all, default=(0, now))
 
 
 def _book_steps(group: Group, account: TimeAccount, now: float) -> TimeAccount:
-    """Settle the steps that the ranks have finished."""
-    step, at = _find_finished_step(group, now)
+    """Settle the steps that the ranks have finished since ``account.step``.
+
+    They may be repeated to verify a resume, repeated because they were lost, or new, in this order.
+    Each kind gets a share of the time by its number of steps.
+    """
+    step, finished_at = _find_finished_step(group, now)
     if step <= account.step:
         return account
+    step_count = step - account.step
     verified_until = max(account.step, min(step, _last_verification_step(group, account)))
-    verifying = (verified_until - account.step) / (step - account.step)
-    repeated = max(0, min(step, account.best_step) - verified_until) / (step - account.step)
+    verification_share = (verified_until - account.step) / step_count
+    repeated_share = max(0, min(step, account.best_step) - verified_until) / step_count
+    new_share = 1 - repeated_share - verification_share
     shares = {
-        bucket: share * (1 - repeated - verifying)
-        for bucket, share in _step_shares(group.ranks, account.times).items()
+        bucket: share * new_share
+        for bucket, share in _split_step_time(group.ranks, account.times).items()
     }
-    if _follows_count(group, account) or any(rank.restored is not None for rank in group.ranks):
-        shares[Bucket.REPEATED_STEPS] = repeated
+    has_restored = any(rank.restored is not None for rank in group.ranks)
+    if has_restored or _continues_counted_steps(group, account):
+        shares[Bucket.REPEATED_STEPS] = repeated_share
     else:
         # Without run.restore, steps count from 1 again even if the script has loaded its own
-        # checkpoint.
-        shares[Bucket.UNMEASURED] = repeated
-    shares[Bucket.VERIFICATION] = verifying
-    account = _settle(account, at, now, shares)
+        # checkpoint. So we cannot tell whether they are repeated.
+        shares[Bucket.UNMEASURED] = repeated_share
+    shares[Bucket.VERIFICATION] = verification_share
+    account = _settle(account, finished_at, now, shares)
     times = {rank.rank: rank.times for rank in group.ranks if rank.times}
-    return _reach(replace(account, times=account.times | times), step)
+    return _advance_to_step(replace(account, times=account.times | times), step)
 
 
 def _last_verification_step(group: Group, account: TimeAccount) -> int:
-    """Return the last step to book as verification, or 0.
+    """Return the last step to book as verification, or 0 if this resume repeats none on purpose.
 
-    Every start pays for a slow first step, so that stays in its bucket. The step after the repeated
-    ones is booked in its place.
+    Such a resume goes back and repeats the steps up to ``restore.newest_step``. The first of these
+    is booked as the slow first step that every start has. To make up for that, one more step counts
+    here.
     """
     if group.restore is None or account.generation != group.generation.number:
         return 0
-    newest = group.restore.newest_step
-    return 0 if newest is None else newest + 1
+    newest_step = group.restore.newest_step
+    return 0 if newest_step is None else newest_step + 1
 
 
 def _book_later_stage(
     group: Group, account: TimeAccount, later: LaterStage, now: float
 ) -> TimeAccount:
-    """Settle a later stage.
+    """Settle the time of a training without snapshots that follows one with them.
 
-    Its steps are not the job's, so all but the provably repeated ones are unmeasured.
+    We see at most the updates of rank 0's optimizer. They are not the job's steps, so their time is
+    unmeasured, unless they provably repeat updates from before a restart.
     """
     rank = group.ranks[0]
     updates = group.ranks[0].updates
-    runs_unseen = (
+    runs_without_updates = (
         later.step is None and rank.has_stepped_down and group.stage is CoordinatorState.TRAINING
     )
-    if not (updates or runs_unseen):
+    if not (updates or runs_without_updates):
         return account
-    if account.generation < rank.generation:
+    if account.generation < rank.generation:  # the generation has begun with this training
         began_at = updates.first_step_at if updates else now
-        account = _settle(account, began_at, now, {_gap(group, account, rank.generation): 1.0})
+        gap_bucket = _classify_gap(group, account, rank.generation)
+        account = _settle(account, began_at, now, {gap_bucket: 1.0})
         account = replace(account, generation=rank.generation, step=later.after_step, times={})
     if updates is None:
         return _settle(account, now, now, {Bucket.UNMEASURED: 1.0})
-    generation, settled = account.later_step
-    if generation != rank.generation:
-        settled = (later.resumed_step or 0) + 1
-    reached = 0
+    settled_generation, settled_step = account.later_step
+    if settled_generation != rank.generation:
+        settled_step = (later.resumed_step or 0) + 1
+    step_before_restart = 0
     if later.resumed_step is not None:
-        reached = max(later.starts.step_before or 0, later.starts.highest_lost_step)
-    repeated = max(0, min(updates.step, reached) - settled) / max(1, updates.step - settled)
-    shares = {Bucket.REPEATED_STEPS: repeated, Bucket.UNMEASURED: 1 - repeated}
+        step_before_restart = max(later.starts.step_before or 0, later.starts.highest_lost_step)
+    repeated_steps = max(0, min(updates.step, step_before_restart) - settled_step)
+    repeated_share = repeated_steps / max(1, updates.step - settled_step)
+    shares = {Bucket.REPEATED_STEPS: repeated_share, Bucket.UNMEASURED: 1 - repeated_share}
     account = _settle(account, updates.step_at, now, shares)
     return replace(account, later_step=(rank.generation, updates.step))
 
 
-def _follows_count(group: Group, account: TimeAccount) -> bool:
-    """Return whether counted steps continue the numbers of earlier generations."""
-    highest = max(group.progress.counted_step or 0, group.protection.starts.highest_lost_step)
-    return resumed_step(group, group.ranks) is not None and highest >= account.best_step
+def _continues_counted_steps(group: Group, account: TimeAccount) -> bool:
+    """Return whether a script's optimizer updates have the same numbers as before its restart.
+
+    This is for scripts that report no steps. Only then can we tell repeated updates from new ones.
+    """
+    highest_count = max(group.progress.counted_step or 0, group.protection.starts.highest_lost_step)
+    return resumed_step(group, group.ranks) is not None and highest_count >= account.best_step
 
 
-def _reach(account: TimeAccount, step: int) -> TimeAccount:
+def _advance_to_step(account: TimeAccount, step: int) -> TimeAccount:
+    """Record that the time up to ``step`` is settled, and count the steps that are new."""
     best_step = max(account.best_step, step)
     return replace(
         account,
@@ -289,33 +330,37 @@ def _reach(account: TimeAccount, step: int) -> TimeAccount:
     )
 
 
-def _step_shares(
+def _split_step_time(
     ranks: tuple[RankReport, ...], settled: dict[int, StepTimes]
 ) -> dict[Bucket, float]:
-    """Return how the ranks divided their time since ``settled``, as shares that add up to 1."""
-    pairs = [
+    """Return how the ranks have spent their time since the last entry, as shares that add up to 1.
+
+    A rank's ``times`` are running totals. ``settled`` has them as of that entry, by rank.
+    """
+    totals = [
         (rank.times, settled.get(rank.rank, StepTimes(0, 0.0))) for rank in ranks if rank.times
     ]
-    pairs = [(new, old) for new, old in pairs if new.seconds > old.seconds]
-    if not pairs:
+    totals = [(new, old) for new, old in totals if new.seconds > old.seconds]
+    if not totals:
         return {Bucket.PRODUCTIVE: 1.0}
-    lengths = [new.seconds - old.seconds for new, old in pairs]
+    elapsed_s = [new.seconds - old.seconds for new, old in totals]
 
-    def spent(part: str) -> list[float]:
-        return [(getattr(new, part) or 0.0) - (getattr(old, part) or 0.0) for new, old in pairs]
+    def list_seconds(field: str) -> list[float]:
+        return [(getattr(new, field) or 0.0) - (getattr(old, field) or 0.0) for new, old in totals]
 
-    def mean(part: str) -> float:
-        return sum(spent(part)) / sum(lengths)
+    def mean_share(field: str) -> float:
+        return sum(list_seconds(field)) / sum(elapsed_s)
 
-    claims = {bucket: max(spent(part)) / max(lengths) for part, bucket in STALLS.items()}
-    # The waiting ranks took this for communication.
-    waited_for_stalls = sum(claims.values()) - sum(map(mean, STALLS))
-    claims |= {
-        Bucket.DATA_WAIT: mean("data_wait"),
-        Bucket.COMMUNICATION: mean("communication") - max(0.0, waited_for_stalls),
-    }
+    # A stall of one rank holds up all, so the slowest rank decides its share.
+    claims = {bucket: max(list_seconds(field)) / max(elapsed_s) for field, bucket in STALLS.items()}
+    # The ranks that waited for it have measured that time as communication.
+    waited_for_stalls = sum(claims.values()) - sum(map(mean_share, STALLS))
+    claims[Bucket.DATA_WAIT] = mean_share("data_wait")
+    claims[Bucket.COMMUNICATION] = mean_share("communication") - max(0.0, waited_for_stalls)
+    claims[Bucket.PRODUCTIVE] = 1.0
+    # Each claim gets at most what the earlier ones have left, so the last one gets the rest.
     shares: dict[Bucket, float] = {}
-    for bucket, claim in (*claims.items(), (Bucket.PRODUCTIVE, 1.0)):
+    for bucket, claim in claims.items():
         shares[bucket] = max(0.0, min(claim, 1.0 - sum(shares.values())))
     return shares
 
@@ -326,28 +371,32 @@ def _guess_pending_bucket(group: Group, account: TimeAccount) -> Bucket:
     has_launched = generation >= group.spec.first_generation
     if group.preparing and not has_launched and not group.spec.follows_failure:
         return Bucket.PREPARING
-    is_interrupted = any(incident.generation >= generation for incident in _interruptions(group))
+    is_interrupted = any(
+        incident.generation >= generation for incident in _list_interruptions(group)
+    )
     if group.result.outcome is Outcome.LOST or is_interrupted:
         return Bucket.RECOVERY
     ranks = [rank for rank in group.ranks if rank.generation == generation]
-    if not ranks or account.generation < generation:
-        gap = _gap(group, account, generation)
-        if ranks and not group.progress.reports_steps and group.progress.counted_step is None:
+    if not ranks or account.generation < generation:  # this generation has made no step yet
+        gap_bucket = _classify_gap(group, account, generation)
+        shows_steps = group.progress.reports_steps or group.progress.counted_step is not None
+        if ranks and not shows_steps:
             return Bucket.UNMEASURED
-        if gap is Bucket.STARTUP and any(rank.restored_at for rank in ranks):
+        if gap_bucket is Bucket.STARTUP and any(rank.restored_at for rank in ranks):
             return Bucket.FIRST_STEP
-        return gap
+        return gap_bucket
     if group.stage is not CoordinatorState.TRAINING:
         return Bucket.ENDING if group.stage in LAST_STAGES else Bucket.MOVING
-    if group.later_stage:
+    if group.later_stage:  # a training without snapshots, whose steps are not the job's
         return Bucket.UNMEASURED
     for rank in ranks:
-        if rank.phase in PHASES:
-            return PHASES[rank.phase]
+        if rank.phase in BUCKET_BY_PHASE:
+            return BUCKET_BY_PHASE[rank.phase]
     if account.step < _last_verification_step(group, account):
         return Bucket.VERIFICATION
     if account.step >= account.best_step:
         return Bucket.PRODUCTIVE
-    if group.progress.reports_steps or _follows_count(group, account):
+    # The step is below the best one. That proves a repetition only if the numbering goes on.
+    if group.progress.reports_steps or _continues_counted_steps(group, account):
         return Bucket.REPEATED_STEPS
     return Bucket.UNMEASURED

@@ -18,15 +18,15 @@ from workers.policy.model.observation import GroupObservation
 from workers.policy.shutdown import close_group
 
 
-def lacks_snapshot_memory(seen: GroupObservation) -> bool:
-    reasons = (
-        reason
-        for agent in seen.agents
-        if agent.status
-        for _, reason, text in agent.status.notes
-        if COPIES_BLOCK not in text
-    )
-    return EventReason.SNAPSHOTS_DEGRADED in reasons
+def lacks_snapshot_memory(observation: GroupObservation) -> bool:
+    """Return whether a node has warned that its ranks lack the memory for their snapshots."""
+    for agent in observation.agents:
+        notes = agent.status.notes if agent.status else ()
+        for _, reason, text in notes:
+            # With COPIES_BLOCK, that warning is about time, not about memory.
+            if reason == EventReason.SNAPSHOTS_DEGRADED and COPIES_BLOCK not in text:
+                return True
+    return False
 
 
 def is_at_rung(group: Group) -> bool:
@@ -37,20 +37,24 @@ def is_at_rung(group: Group) -> bool:
     return max((rank.step or 0 for rank in group.ranks), default=0) >= stop_at
 
 
-def refuse_early(group: Group, seen: GroupObservation, now: float) -> Group:
-    """Refuse before the ranks are disturbed, if saving would probably fail."""
+def refuse_early(group: Group, observation: GroupObservation, now: float) -> Group:
+    """Refuse to give up the nodes if saving would probably fail, before any rank is disturbed.
+
+    An urgent request cannot be refused, because its nodes go away in any case.
+    """
     if group.membership.vacate is not None and group.membership.vacate.urgent:
         return group
-    if group.checkpointing.failures or seen.storage_hangs:
+    if group.checkpointing.failures or observation.storage_hangs:
         return _refuse(group, now, "its last checkpoint could not be written")
     if group.checkpointing.restores is False:
         return _refuse(group, now, "its last checkpoint failed the restore test")
-    if lacks_snapshot_memory(seen):
+    if lacks_snapshot_memory(observation):
         return _refuse(group, now, "its snapshots lack memory")
     return group
 
 
 def _refuse(group: Group, now: float, why: str) -> Group:
+    """Record that the group keeps its nodes, because it cannot save its state, and say why."""
     assert group.membership.vacate is not None
     text = (
         f"{group.membership.vacate.why}, but the job cannot save its state, so it keeps running: "
@@ -59,19 +63,20 @@ def _refuse(group: Group, now: float, why: str) -> Group:
     return group.with_membership(refusal=why).with_event(now, EventReason.NODES_CHANGING, text)
 
 
-def save_and_vacate(group: Group, seen: GroupObservation, now: float) -> Transition:
+def save_and_vacate(group: Group, observation: GroupObservation, now: float) -> Transition:
     """End the group once its newest state is in storage.
 
     Otherwise, or if the request was withdrawn, train on.
     """
-    saving = save_final_checkpoint(group, seen, now) if group.may_hold_state else None
-    if isinstance(saving, tuple):
-        return GroupDecision(group, saving, "WritingFinalCheckpoint", now + REPEAT_S)
-    problem = saving
+    save_result = save_final_checkpoint(group, observation, now) if group.may_hold_state else None
+    if isinstance(save_result, tuple):  # the actions of a save that is in progress
+        return GroupDecision(group, save_result, "WritingFinalCheckpoint", now + REPEAT_S)
+    problem = save_result
     checkpoints = group.stored.checkpoints
     if problem is None and checkpoints and checkpoints[-1].url in group.stored.damaged:
         problem = "its checkpoint was damaged when it was read back"
-    if is_at_rung(group):  # also without a checkpoint, because it would pause again after each step
+    # At a rung, end even without a checkpoint. The ranks would only pause again after each step.
+    if is_at_rung(group):
         unsaved = f"its newest state could not be saved: {problem}" if problem else ""
         return close_group(group, now, Outcome.STOPPED, Reason.AT_RUNG, unsaved)
     if group.membership.vacate is not None and group.membership.should_vacate:
@@ -92,7 +97,10 @@ def has_started_small(group: Group) -> bool:
 
 
 def end_undersized_group(group: Group, now: float, why: str) -> GroupDecision:
-    """End without saving, because the full job could not restore this state."""
+    """End an attempt that has started on too few nodes for its script.
+
+    It saves nothing, because the job could not restore that state at its full size.
+    """
     text = (
         f"the job started on {len(group.spec.nodes)} of {group.spec.resources.nodes} nodes, "
         f"but {why}"

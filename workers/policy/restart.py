@@ -133,81 +133,103 @@ FILES_S = 60.0  # for nodes to report which of ``success.files`` exist
 # A request to save and end waits this long for the first snapshots of new active nodes.
 SETTLE_S = 300.0
 SHORT_OUTAGE_S = 60.0  # a cancel stops waiting for them once the storage has been away for longer
+FIRST_STEP_CHECK_S = 60.0  # the longest time between two decisions before the first step
 
 
-def decide_group(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
-    """Return what to do now. ``now`` is Unix time in seconds."""
-    transition: Transition
-    group, seen = follow_shutdowns(group, seen, now)
-    transition = update_membership(_record_observation(group, seen, now), seen, now)
-    transition, tasks = apply_task_results(update_copy_holder(transition, seen, now), seen, now)
-    transition, naming = compare_replicas(transition, seen, now)
-    tasks += naming
-    seen = replace(seen, tasks=seen.tasks.union(tasks))
-    transition = judge_resume(transition, seen, now)
+def decide_group(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
+    """Return the group's next state, and what to do now. ``now`` is Unix time in seconds."""
+    # Record what has happened since the last decision.
+    before, observation = follow_shutdowns(group, observation, now)
+    group = _record_observation(before, observation, now)
+    group = update_membership(group, observation, now)
+    group = update_copy_holder(group, observation, now)
+    group, new_tasks = apply_task_results(group, observation, now)
+    group, naming_tasks = compare_replicas(group, observation, now)
+    new_tasks += naming_tasks
+    observation = replace(
+        observation, tasks=observation.tasks.union(new_tasks)
+    )  # they count as running already
+    group = judge_resume(group, observation, now)
+
+    # Go from stage to stage, until one must act or wait.
+    transition: Transition = group
     while isinstance(transition, Group):
-        transition = _decide_transition(transition, seen, now)
-    group = warn_if_interrupted(group, transition.group, now)
-    group, restarts = advance_rank_restarts(group, now)
-    group = judge_resume(group, seen, now, is_over=group.stage is CoordinatorState.ENDED)
+        transition = _decide_transition(transition, observation, now)
+
+    # Add the work that goes on beside the stages.
+    group = warn_if_interrupted(before, transition.group, now)
+    group, rank_restarts = advance_rank_restarts(group, now)
+    group = judge_resume(group, observation, now, is_over=group.stage is CoordinatorState.ENDED)
     group = complete_incidents(group)
-    group, checkpoint_actions = decide_checkpointing(group, seen, now)
-    group, copy_actions = direct_copies(group, seen, now)
+    group, checkpoint_actions = decide_checkpointing(group, observation, now)
+    group, copy_actions = direct_copies(group, observation, now)
     actions = (
         *transition.actions,
-        *restarts,
-        *tasks,
+        *rank_restarts,
+        *new_tasks,
         *checkpoint_actions,
-        *separate_replicas(group, seen),
+        *separate_replicas(group, observation),
         *copy_actions,
-        *release_held(group, seen),
+        *release_held(group, observation),
         *map(ReleaseNode, group.membership.retired),
     )
     return replace(transition, group=update_time_account(group, now), actions=actions)
 
 
-def _decide_transition(group: Group, seen: GroupObservation, now: float) -> Transition:
-    has_new_request = seen.end is not None and group.end != seen.end
+def _decide_transition(group: Group, observation: GroupObservation, now: float) -> Transition:
+    """Apply the rules that hold in many stages, then the rule of the group's own stage.
+
+    Returns a decision, or the group in its next state, for which the caller asks again.
+    """
+    has_new_request = observation.end is not None and group.end != observation.end
     is_closed = group.stage in (CoordinatorState.CLOSING, CoordinatorState.ENDED)
-    if has_new_request and not is_closed and not _end_must_wait(group, seen, now):
-        group = replace(group, end=seen.end)
-    diverged = handle_divergence(group, seen, now)
-    if diverged is not None:
-        return diverged
+    if has_new_request and not is_closed and not _end_must_wait(group, observation, now):
+        group = replace(group, end=observation.end)
+    divergence_result = handle_divergence(group, observation, now)
+    if divergence_result is not None:
+        return divergence_result
     if group.stage is CoordinatorState.FINISHING:
         repair = repair_replicas(group, now)
         if repair is not None:
             return repair
-    if group.end is not None and (group.stage in _ENDS_AT_ONCE or is_awaiting_state(group, seen)):
+    # Ranks that have not begun to train need no SIGTERM and no grace period.
+    if group.end is not None and (
+        group.stage in _ENDS_AT_ONCE or is_awaiting_state(group, observation)
+    ):
         group = end_idle_group(group, now)
     is_idle = group.stage in _BETWEEN_GENERATIONS
     if group.membership.should_vacate and is_idle and not _is_state_on_its_way(group):
         group = group.go(CoordinatorState.SAVING, now)
-    if must_save_now(group, seen, now):
+    if must_save_now(group, observation, now):  # a node shuts down
         group = group.stop_training(CoordinatorState.SAVING, now)
     if group.membership.lost and group.stage in _BETWEEN_GENERATIONS:
-        return handle_lost_nodes(group, seen, now)
-    crash = judge_launcher_crash(group, seen, now) if group.stage in _USES_LAUNCHERS else None
+        return handle_lost_nodes(group, observation, now)
+    crash = (
+        judge_launcher_crash(group, observation, now) if group.stage in _USES_LAUNCHERS else None
+    )
     if crash is not None:
         if group.stage is CoordinatorState.WARMING:
-            return handle_unready_nodes(group, seen, now, crash)
+            return handle_unready_nodes(group, observation, now, crash)
         return handle_failure(group, now, crash)
-    return await_storage(group, seen, now) or _HANDLERS[group.stage](group, seen, now)
+    return await_storage(group, observation, now) or _HANDLERS[group.stage](group, observation, now)
 
 
 def _is_state_on_its_way(group: Group) -> bool:
-    """Return whether new active nodes must get the state before that can be saved."""
+    """Return whether new active nodes must first get the state before it can be saved.
+
+    If they are lost too and a copy holder has the state, that holder can save it.
+    """
     return group.membership.is_untried and not (group.depends_on_holder and group.membership.lost)
 
 
-def _end_must_wait(group: Group, seen: GroupObservation, now: float) -> bool:
+def _end_must_wait(group: Group, observation: GroupObservation, now: float) -> bool:
     """Return whether a request to save and end must wait until the active nodes have the state."""
-    request = seen.end
+    request = observation.end
     if request is None:
         return False
     membership = group.membership
     is_cancel = not request.will_resume
-    if is_cancel:
+    if is_cancel:  # it does not wait for what may take very long
         if group.storage_wait is not None and now - group.storage_wait.since > SHORT_OUTAGE_S:
             return False
         if membership.lost and not membership.spares and choose_active_nodes(group, now) is None:
@@ -218,9 +240,14 @@ def _end_must_wait(group: Group, seen: GroupObservation, now: float) -> bool:
 
 
 def is_known_cleaning(group: Group, note: AgentEvent, now: float) -> bool:
-    """Return whether another node has just reported that its folders were cleaned."""
-    recent = (event.reason for event in group.log.events if now - event.at < ONE_CLEANING_S)
-    return note.reason == EventReason.FOLDERS_CLEANED and note.reason in recent
+    """Return whether a note reports removed files, as another node has just done.
+
+    A cleaner of temporary folders may hit many nodes at once, and one event is enough for that.
+    """
+    if note.reason != EventReason.FOLDERS_CLEANED:
+        return False
+    recent_reasons = (event.reason for event in group.log.events if now - event.at < ONE_CLEANING_S)
+    return note.reason in recent_reasons
 
 
 def _is_recorded(group: Group, note: AgentEvent) -> bool:
@@ -228,57 +255,73 @@ def _is_recorded(group: Group, note: AgentEvent) -> bool:
     return any((event.reason, event.message, event.rank) == content for event in group.log.events)
 
 
-def _record_observation(group: Group, seen: GroupObservation, now: float) -> Group:
-    """Record notes as events, and keep the newest rank reports and the best step."""
-    group = replace(group, since=group.since + seen.lapse_s, fence=max(group.fence, seen.fence))
-    for note in seen.notes:
+def _record_observation(group: Group, observation: GroupObservation, now: float) -> Group:
+    """Record the nodes' notes as events, and keep what their rank reports show."""
+    # A stall of the coordinator must not use up the stage's time limits.
+    group = replace(
+        group, since=group.since + observation.lapse_s, fence=max(group.fence, observation.fence)
+    )
+    for note in observation.notes:
         if is_needless_jump(group, note) or is_known_cleaning(group, note, now):
             continue
         if not (note.again and _is_recorded(group, note)):
             group = group.with_event(now, note.reason, note.text, note.rank, note.generation)
-    group = remember_last_step(group, seen.last_step)
-    group = set_preparing(group, _describe_preparation(group, seen), now)
+    group = remember_last_step(group, observation.last_step)
+    group = set_preparing(group, _describe_preparation(group, observation), now)
     if group.spec.roles:
-        reports = list_rank_reports(group, seen, serving=True)
+        reports = list_rank_reports(group, observation, serving=True)
         serving = tuple(mark_ended_if_raised(rank, now) for rank in reports)
         group = replace(group, serving=serving or group.serving)
-    ranks = list_rank_reports(group, seen)
+    return _record_training_ranks(group, observation, now)
+
+
+def _record_training_ranks(group: Group, observation: GroupObservation, now: float) -> Group:
+    """Keep the newest reports of the training ranks, and update the job's progress from them."""
+    ranks = list_rank_reports(group, observation)
     if not ranks:
         return group
-    switched = follow_reporting(group, ranks)
-    if switched is not group:
-        group = switched
-        ranks = list_rank_reports(switched, seen)
-    group = remember_start(finish_rollback(replace(group, ranks=ranks)), now)
-    group = settle_errors(report_nonfinite(group, ranks, now), now)
-    steps = [rank.step for rank in ranks if rank.step and not rank.counted]
-    best = max([*steps, group.progress.best_step or 0]) or None
-    pauses = [rank.longest_pause for rank in ranks if rank.longest_pause is not None]
-    longest = max([group.progress.longest_pause, *pauses])
-    group = remember_counted(group, ranks).with_progress(best_step=best, longest_pause=longest)
-    return remember_protection(remember_later_stage(group, now), now)
+    updated = follow_reporting(group, ranks)
+    if updated is not group:  # the script has begun or ceased to report steps, which changes them
+        group = updated
+        ranks = list_rank_reports(group, observation)
+    group = finish_rollback(replace(group, ranks=ranks))
+    group = remember_start(group, now)  # it needs the progress from before these reports
+    group = report_nonfinite(group, ranks, now)
+    group = settle_errors(group, now)
+    reported_steps = [rank.step for rank in ranks if rank.step and not rank.counted]
+    best_step = max([*reported_steps, group.progress.best_step or 0]) or None
+    pauses_s = [rank.longest_pause for rank in ranks if rank.longest_pause is not None]
+    longest_pause_s = max([group.progress.longest_pause, *pauses_s])
+    group = remember_counted(group, ranks)
+    group = group.with_progress(best_step=best_step, longest_pause=longest_pause_s)
+    group = remember_later_stage(group, now)
+    return remember_protection(group, now)
 
 
-def _describe_preparation(group: Group, seen: GroupObservation) -> str:
+def _describe_preparation(group: Group, observation: GroupObservation) -> str:
+    """Return which long work keeps nodes from getting ready, or "" if there is none."""
     busy = [
         (agent.index, agent.status.preparing)
-        for agent in seen.agents
+        for agent in observation.agents
         if agent.status and agent.status.preparing
     ]
     if not busy:
         return ""
     index, activity = busy[0]
     text = f"node {group.place(index).label} is {activity}"
-    others = len(busy) - 1
-    if not others:
+    other_count = len(busy) - 1
+    if not other_count:
         return text
-    nodes_are = "node is" if others == 1 else "nodes are"
-    return f"{text}, and {others} more {nodes_are} not ready either"
+    nodes_are = "node is" if other_count == 1 else "nodes are"
+    return f"{text}, and {other_count} more {nodes_are} not ready either"
 
 
-def _decide_placing(group: Group, seen: GroupObservation, now: float) -> Transition:
+def _decide_placing(group: Group, observation: GroupObservation, now: float) -> Transition:
+    """Wait until the agents of all active nodes respond, for at most PLACING_S."""
     silent = [
-        agent for agent in seen.agents if agent.status is None or agent.missing_since is not None
+        agent
+        for agent in observation.agents
+        if agent.status is None or agent.missing_since is not None
     ]
     if not silent:
         return group.go(CoordinatorState.WARMING, now)
@@ -289,57 +332,68 @@ def _decide_placing(group: Group, seen: GroupObservation, now: float) -> Transit
     return GroupDecision(group, (), "WaitingForAgents", group.since + PLACING_S)
 
 
-def _decide_warming(group: Group, seen: GroupObservation, now: float) -> Transition:
-    gone = list_lost_agents(seen, now)
-    if gone and now - group.since > AGENT_RETURN_S:
-        text = f"the agent on node {group.place(gone[0].index).label} was lost"
+def _decide_warming(group: Group, observation: GroupObservation, now: float) -> Transition:
+    """Wait until all nodes are ready to launch, then start a generation.
+
+    End the attempt if a node reports a problem, loses its agent, or takes too long.
+    """
+    lost_agents = list_lost_agents(observation, now)
+    if lost_agents and now - group.since > AGENT_RETURN_S:
+        text = f"the agent on node {group.place(lost_agents[0].index).label} was lost"
         return lose_group(group, now, Reason.NODE_LOST, text)
-    problem = judge_start_problem(group, seen, now)
+    verdict = judge_start_problem(group, observation, now)
     all_reported = all(
         agent.status is not None and (agent.status.ready or agent.status.problem)
-        for agent in seen.agents
+        for agent in observation.agents
     )
     is_late = now - group.since > PROBLEM_REPORTS_S
-    if problem is not None and (all_reported or problem.kind == FailureClass.USER or is_late):
-        return handle_unready_nodes(group, seen, now, problem)
-    if not gone and all(agent.status is not None and agent.status.ready for agent in seen.agents):
-        return _start_generation(group, seen, now)
-    if not gone and now - group.since > group.spec.ready_s:
-        return handle_unready_nodes(group, seen, now, start_timeout_verdict(group, now))
+    # Whether the other nodes fail too decides who is to blame, so wait a while for their reports.
+    if verdict is not None and (all_reported or verdict.kind == FailureClass.USER or is_late):
+        return handle_unready_nodes(group, observation, now, verdict)
+    if not lost_agents and all(
+        agent.status is not None and agent.status.ready for agent in observation.agents
+    ):
+        return _start_generation(group, observation, now)
+    if not lost_agents and now - group.since > group.spec.ready_s:
+        return handle_unready_nodes(group, observation, now, start_timeout_verdict(group, now))
     return GroupDecision(group, (), "Warming", now + REPEAT_S)
 
 
-def _start_generation(group: Group, seen: GroupObservation, now: float) -> Group:
+def _start_generation(group: Group, observation: GroupObservation, now: float) -> Group:
     """Start the next generation with the current agents.
 
     It begins by locating the state to restore.
     """
-    incarnations = {agent.index: agent.status.incarnation for agent in seen.agents if agent.status}
+    incarnations = {
+        agent.index: agent.status.incarnation for agent in observation.agents if agent.status
+    }
     return replace(group.go(CoordinatorState.LOCATING, now), incarnations=incarnations)
 
 
-def _decide_launching(group: Group, seen: GroupObservation, now: float) -> Transition:
+def _decide_launching(group: Group, observation: GroupObservation, now: float) -> Transition:
+    """Repeat the launch order until all nodes have started their ranks, or one fails."""
     assert group.restore is not None
-    node_failure = find_node_failure(group, seen, now)
+    node_failure = find_node_failure(group, observation, now)
     if node_failure is not None:
         return handle_failure(group, now, node_failure)
     generation = group.generation.number
-    if all(agent.status and agent.status.generation == generation for agent in seen.agents):
+    if all(agent.status and agent.status.generation == generation for agent in observation.agents):
         return group.go(CoordinatorState.TRAINING, now)
-    problem = judge_start_problem(group, seen, now)
-    if problem is not None:
-        return handle_failure(group, now, problem)
-    copying_s = group.spec.timeouts.prepare_s if is_copying_files(seen) else 0.0
+    start_failure = judge_start_problem(group, observation, now)
+    if start_failure is not None:
+        return handle_failure(group, now, start_failure)
+    copying_s = group.spec.timeouts.prepare_s if is_copying_files(observation) else 0.0
     if now - group.since > LAUNCH_S + copying_s:
         return handle_failure(group, now, launch_timeout_verdict(now))
     best_step = group.progress.best_step or group.progress.counted_step or 0
-    await_step = max(best_step, group.restore.reached_step) + 1
-    launch = LaunchGeneration(generation, group.restore, await_step)
+    first_new_step = max(best_step, group.restore.reached_step) + 1
+    launch = LaunchGeneration(generation, group.restore, first_new_step)
     return GroupDecision(group, (launch,), "Launching", now + REPEAT_S)
 
 
-def _decide_training(group: Group, seen: GroupObservation, now: float) -> Transition:
-    ranks = tuple(mark_ended_if_raised(rank, now) for rank in list_rank_reports(group, seen))
+def _decide_training(group: Group, observation: GroupObservation, now: float) -> Transition:
+    """Decide while ranks run: follow a request to end or move, and react to any failure."""
+    ranks = tuple(mark_ended_if_raised(rank, now) for rank in list_rank_reports(group, observation))
     end = group.end
     if end is not None and any(rank.ended_at is None for rank in ranks):
         text = f"sent SIGTERM to all ranks; SIGKILL follows after {end.grace_s:.0f} s"
@@ -347,141 +401,154 @@ def _decide_training(group: Group, seen: GroupObservation, now: float) -> Transi
         return GroupDecision(
             group, (TerminateRanks(group.generation.number),), "EndRequested", now + end.grace_s
         )
-    refusal = judge_protection(group, ranks, now)
-    if refusal is not None:
-        return handle_failure(group, now, refusal)
+    low_protection = judge_protection(group, ranks, now)
+    if low_protection is not None:
+        return handle_failure(group, now, low_protection)
     repair = repair_replicas(group, now)
     if repair is not None:
         return repair
-    judged = (*ranks, *list_needed_serving_ranks(group, ranks))
-    node_failure = find_node_failure(group, seen, now)
-    verdict = judge_failure(judged)
-    failed = (rank for rank in judged if has_failed(rank))
+    all_ranks = (*ranks, *list_needed_serving_ranks(group, ranks))
+    node_failure = find_node_failure(group, observation, now)
+    verdict = judge_failure(all_ranks)
+    failed = (rank for rank in all_ranks if has_failed(rank))
+    # A lost node is the cause, unless a rank has failed for a reason of its own.
     if node_failure is not None and (verdict is None or all(map(is_secondary_failure, failed))):
-        return handle_failure(group, now, with_witnesses(node_failure, group, seen))
-    moving = finish_move(group, seen, ranks, now)
-    if moving is not None:
-        return moving
+        return handle_failure(group, now, with_witnesses(node_failure, group, observation))
+    move_result = finish_move(group, observation, ranks, now)
+    if move_result is not None:
+        return move_result
     if verdict is None:
-        return _decide_without_failure(group, seen, ranks, now)
-    if has_only_secondary_failures(judged):
-        until = _cause_known_at(seen, verdict.at)
-        if now < until:
-            return GroupDecision(group, (), "WaitingForCulprit", until)
-    excused = blame_storage(group, seen, now, verdict)
-    if excused is not None:
-        return excused
-    verdict = blame_checkpoint(verdict, seen, ranks, group.history.failures)
+        return _decide_without_failure(group, observation, ranks, now)
+    if has_only_secondary_failures(all_ranks):
+        deadline = _compute_cause_deadline(observation, verdict.at)
+        if now < deadline:
+            return GroupDecision(group, (), "WaitingForCulprit", deadline)
+    storage_result = blame_storage(group, observation, now, verdict)
+    if storage_result is not None:
+        return storage_result
+    verdict = blame_checkpoint(verdict, observation, ranks, group.history.failures)
     return restart_after_failure(group, ranks, now, verdict)
 
 
 def _decide_without_failure(
-    group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float
+    group: Group, observation: GroupObservation, ranks: tuple[RankReport, ...], now: float
 ) -> Transition:
+    """Decide while no rank has failed: they may have finished, await their state, or train."""
     all_exited = len(ranks) == group.spec.world_size and all(rank.exit_code == 0 for rank in ranks)
-    is_undersized = has_started_small(group) and not all(rank.elastic for rank in ranks)
-    if is_undersized and (all_exited or (training_since(group, ranks, now) or math.inf) <= now):
-        why = "its script does not allow that; see `elastic` in `run.restore`"
-        return end_undersized_group(group, now, why)
+    if has_started_small(group) and not all(rank.elastic for rank in ranks):
+        # The script has until it trains to say that it allows fewer nodes.
+        is_training = (training_since(group, ranks, now) or math.inf) <= now
+        if all_exited or is_training:
+            why = "its script does not allow that; see `elastic` in `run.restore`"
+            return end_undersized_group(group, now, why)
     if all_exited:
-        return _handle_clean_exit(group, seen, ranks, now)
+        return _handle_clean_exit(group, observation, ranks, now)
     if len(ranks) < group.spec.world_size and now - group.since > LAUNCH_S:
         return handle_failure(group, now, launch_timeout_verdict(now))
-    return await_state(group, seen, now) or _watch_progress(group, seen, ranks, now)
+    return await_state(group, observation, now) or _watch_progress(group, observation, ranks, now)
 
 
 def _watch_progress(
-    group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float
+    group: Group, observation: GroupObservation, ranks: tuple[RankReport, ...], now: float
 ) -> Transition:
-    """Check the progress of running ranks, and move them if better nodes are ready."""
-    hang = check_hang(group, seen, ranks, now)
+    """Check running ranks for a hang, note when they train, and move them if that is due."""
+    hang = check_hang(group, observation, ranks, now)
     if hang.verdict is not None:
-        excused = blame_storage(group, seen, now, hang.verdict)
-        if excused is not None:
-            return excused
+        storage_result = blame_storage(group, observation, now, hang.verdict)
+        if storage_result is not None:
+            return storage_result
         if hang.all_ranks:
             return handle_failure(hang.group, now, hang.verdict)
         return restart_after_failure(hang.group, ranks, now, hang.verdict)
     group = hang.group
     actions: tuple[CoordinatorAction, ...] = hang.actions
-    has_staged = any(agent.status and agent.status.staged for agent in seen.agents)
+    has_staged = any(agent.status and agent.status.staged for agent in observation.agents)
     if has_staged and can_unstage(group, ranks):
         actions = (UnstageCheckpoints(), *actions)
     if not group.generation.training:
-        ready_at = training_since(group, ranks, now)
-        if ready_at is not None and ready_at <= now:
+        training_at = training_since(group, ranks, now)
+        if training_at is not None and training_at <= now:
             group = mark_training(group, ranks, now)
-        elif not has_own_progress(group, seen):
-            times = (ready_at, hang.look_again_at, now + 60.0)
+        elif not has_own_progress(group, observation):
+            # No move begins before the first new step, unless the script must save for a shutdown.
+            times = (training_at, hang.look_again_at, now + FIRST_STEP_CHECK_S)
             look_again_at = min(time for time in times if time is not None)
             return GroupDecision(group, actions, "WaitingForFirstStep", look_again_at)
-    group, move = begin_move(group, seen, ranks, now)
+    group, move_actions = begin_move(group, observation, ranks, now)
     reason = "Examining" if hang.actions else "Training"
-    return GroupDecision(group, (*actions, *move), reason, hang.look_again_at)
+    return GroupDecision(group, (*actions, *move_actions), reason, hang.look_again_at)
 
 
-def _cause_known_at(seen: GroupObservation, failed_at: float) -> float:
-    """Return until when to wait for the real cause.
+def _compute_cause_deadline(observation: GroupObservation, failed_at: float) -> float:
+    """Return until when to wait for the real cause, while ranks report only lost peers.
 
-    If an agent has not responded since the failure, its node may be lost.
+    If an agent has not responded since the failure, its node may be lost. We then wait as long as
+    it takes to notice that.
     """
     wait_s = REAL_CAUSE_S
-    if any(agent.heard_at is not None and agent.heard_at < failed_at for agent in seen.agents):
-        wait_s = AGENT_LOST_S + heartbeat_s(len(seen.agents)) - SHORTEST_S
+    if any(
+        agent.heard_at is not None and agent.heard_at < failed_at for agent in observation.agents
+    ):
+        wait_s = AGENT_LOST_S + heartbeat_s(len(observation.agents)) - SHORTEST_S
     return failed_at + wait_s
 
 
 def _handle_clean_exit(
-    group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float
+    group: Group, observation: GroupObservation, ranks: tuple[RankReport, ...], now: float
 ) -> Transition:
-    """All ranks exited with code 0. Check the conditions in ``success``, and store the outputs."""
+    """After all ranks have exited with code 0, check ``success`` and store the outputs."""
     problem = find_wrong_ending(group)
     if problem:
         return abandon_repeat(group, now, problem)
     spec = group.spec
-    answers = [
+    missing_by_node = [
         agent.status.missing_files
-        for agent in seen.agents
+        for agent in observation.agents
         if agent.status and agent.status.missing_files is not None
     ]
-    missing = tuple(name for name in spec.success.files if all(name in names for names in answers))
-    if missing and len(answers) < spec.training_nodes:
+    # A file needs to exist on only one node, so it is missing until some node has it.
+    missing = tuple(
+        name for name in spec.success.files if all(name in names for names in missing_by_node)
+    )
+    if missing and len(missing_by_node) < spec.training_nodes:
         ended_at = max(rank.ended_at or now for rank in ranks)
-        if now - ended_at <= FILES_S and not list_lost_agents(seen, now):
+        if now - ended_at <= FILES_S and not list_lost_agents(observation, now):
             return GroupDecision(group, (), "LookingForFiles", now + REPEAT_S)
         return handle_failure(group, now, judge_unseen_files(missing, now))
-    unfinished = judge_success(ranks, spec.success.steps, missing, now)
-    if unfinished is not None:
-        return handle_failure(group, now, unfinished)
+    incomplete_verdict = judge_success(ranks, spec.success.steps, missing, now)
+    if incomplete_verdict is not None:
+        return handle_failure(group, now, incomplete_verdict)
     if not group.generation.training:
         group = mark_training(group, ranks, now)
-    return await_outputs(group, seen, now) or group.go(CoordinatorState.FINISHING, now)
+    return await_outputs(group, observation, now) or group.go(CoordinatorState.FINISHING, now)
 
 
-def _decide_stopping(group: Group, seen: GroupObservation, now: float) -> Transition:
+def _decide_stopping(group: Group, observation: GroupObservation, now: float) -> Transition:
     """Wait until all ranks have ended and lost agents have been replaced.
 
     Then start the next generation.
     """
-    gone = list_lost_agents(seen, now)
-    if gone and now - group.since > AGENT_RETURN_S:
-        node = group.place(gone[0].index).label
+    lost_agents = list_lost_agents(observation, now)
+    if lost_agents and now - group.since > AGENT_RETURN_S:
+        node = group.place(lost_agents[0].index).label
         text = (
             f"the agent on node {node} was lost and could not be replaced within "
             f"{AGENT_RETURN_S:.0f} s"
         )
         return lose_group(group, now, Reason.NODE_LOST, text)
-    if gone or not are_all_ranks_stopped(seen):
-        stuck = [pid for agent in seen.agents if agent.status for pid in agent.status.stuck]
-        if stuck and now - group.since > AGENT_RETURN_S:
-            text = f"processes {stuck} survived SIGKILL. Restart their node"
+    if lost_agents or not are_all_ranks_stopped(observation):
+        stuck_pids = [
+            pid for agent in observation.agents if agent.status for pid in agent.status.stuck
+        ]
+        if stuck_pids and now - group.since > AGENT_RETURN_S:
+            text = f"processes {stuck_pids} survived SIGKILL. Restart their node"
             return lose_group(group, now, Reason.PROCESSES_STUCK, text)
-        return stop_ranks(group, seen, now)
-    # Agents give up if storage stalls, and a shutdown soon ends the group.
-    if is_copying_files(seen) or would_strand_files(group, seen):
+        return stop_ranks(group, observation, now)
+    # This wait needs no limit: agents give up if storage stalls, and a shutdown ends the group.
+    if is_copying_files(observation) or would_strand_files(group, observation):
         return GroupDecision(group, (), "CopyingFiles", now + REPEAT_S)
-    # A broken link heals, or one of its nodes soon counts as lost.
-    if list_link_failures(seen, now) and now - group.since < AGENT_RETURN_S:
+    # Don't restart over a broken link. It heals, or one of its nodes soon counts as lost.
+    if list_link_failures(observation, now) and now - group.since < AGENT_RETURN_S:
         return GroupDecision(group, (), "WaitingForNetwork", now + REPEAT_S)
     if needs_node_change(group, now):
         return group.go(CoordinatorState.REPLACING, now)
@@ -491,17 +558,18 @@ def _decide_stopping(group: Group, seen: GroupObservation, now: float) -> Transi
         # A pause must not use up the time in which a lost agent may return.
         group = replace(group, since=group.history.not_before)
         return GroupDecision(group, (), "BackingOff", group.history.not_before)
-    if not all(agent.status and agent.status.ready for agent in seen.agents):
+    if not all(agent.status and agent.status.ready for agent in observation.agents):
         return group.go(CoordinatorState.WARMING, now)
-    return _start_generation(group, seen, now)
+    return _start_generation(group, observation, now)
 
 
-def _decide_save(group: Group, seen: GroupObservation, now: float) -> Transition:
+def _decide_saving_stage(group: Group, observation: GroupObservation, now: float) -> Transition:
+    """Save the newest state, by the rule that fits the reason: an end, a lost node, or a vacate."""
     if group.end is not None or group.result.outcome is not None:
-        return decide_saving(group, seen, now)
+        return decide_saving(group, observation, now)
     if group.depends_on_holder and not (group.membership.should_vacate or is_at_rung(group)):
-        return save_copy(group, seen, now)
-    return save_and_vacate(group, seen, now)
+        return save_copy(group, observation, now)
+    return save_and_vacate(group, observation, now)
 
 
 _BETWEEN_GENERATIONS = frozenset(
@@ -527,7 +595,7 @@ _HANDLERS: Mapping[CoordinatorState, Callable[[Group, GroupObservation, float], 
     CoordinatorState.REPLACING: replace_nodes,
     CoordinatorState.FINISHING: finish_group,
     CoordinatorState.ENDING: decide_ending,
-    CoordinatorState.SAVING: _decide_save,
+    CoordinatorState.SAVING: _decide_saving_stage,
     CoordinatorState.CLOSING: decide_closing,
     CoordinatorState.ENDED: decide_ended,
 }

@@ -40,39 +40,43 @@ NO_TRAINER = (
 STOP_LIMIT_S = 120.0  # after this, removing the group must end the ranks
 
 
-def finish_group(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
+def finish_group(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
+    """Save the final checkpoint after all ranks have exited with code 0, then report success."""
     group = settle_errors(group, now, has_finished=True)
-    saving = save_final_checkpoint(group, seen, now)
-    if isinstance(saving, tuple):
-        return GroupDecision(group, saving, "WritingFinalCheckpoint", now + REPEAT_S)
-    if saving is not None:
-        return _finish_unsaved(group, now, why=saving)
+    save_result = save_final_checkpoint(group, observation, now)
+    if isinstance(save_result, tuple):  # the actions of a save that is in progress
+        return GroupDecision(group, save_result, "WritingFinalCheckpoint", now + REPEAT_S)
+    if save_result is not None:
+        return _finish_unsaved(group, now, why=save_result)
     group = _warn_of_missing_steps(group, now)
     group = _warn_of_final_nan(group, now)
     if group.spec.world_size == 1:
         message = f"the {group.spec.role_of(0) or 'rank'} exited with code 0"
     else:
         message = f"all {group.spec.world_size} ranks exited with code 0"
-    message += _no_step_remark(group)
+    message += _describe_lack_of_new_steps(group)
     return close_group(group, now, Outcome.SUCCEEDED, Reason.COMPLETED, message)
 
 
 def _finish_unsaved(group: Group, now: float, why: str) -> GroupDecision:
+    """End a group whose ranks have succeeded, but whose final checkpoint could not be written."""
     message = f"all ranks exited with code 0, but the final checkpoint could not be written: {why}"
     group = _mark_unsaved(group, now, why)
     if group.storage_wait is None:
         return close_group(group, now, Outcome.SUCCEEDED, Reason.COMPLETED, message)
-    # The wait was cut short, so the last steps must run again.
+    # A wait for storage was cut short. That is no success: the last steps must run again.
     if group.end:
         return close_group(group, now, Outcome.STOPPED, Reason.STOPPED, message)
     return close_group(group, now, Outcome.LOST, Reason.STORAGE_UNAVAILABLE, message)
 
 
 def _warn_of_missing_steps(group: Group, now: float) -> Group:
+    """Warn if a successful job has shown no training, which may mean a wrong setup."""
     spec = group.spec
     progress = group.progress
     saw_trainer = progress.reports_steps or group.protection.has_stepped_down
-    if FRAMEWORKS[spec.framework].base and not saw_trainer:
+    expects_trainer = FRAMEWORKS[spec.framework].base  # it is a trainer on top of a framework
+    if expects_trainer and not saw_trainer:
         return group.with_event(now, EventReason.STATE_NOT_SAVED, NO_TRAINER.format(spec.framework))
     has_steps = progress.best_step is not None or progress.counted_step is not None
     checks_results = spec.success.steps or spec.success.files or spec.outputs
@@ -86,9 +90,9 @@ def _warn_of_missing_steps(group: Group, now: float) -> Group:
 
 
 def _warn_of_final_nan(group: Group, now: float) -> Group:
-    """Warn if the last metrics are NaN, and no sample has cleared the weights since.
+    """Warn if the last metrics are NaN, and no sample has shown valid weights since.
 
-    A study's trial reports NaN as its result.
+    A study's trial gets no warning, because it reports NaN as its result.
     """
     ranks = [rank for rank in group.ranks if (rank.nonfinite_since or 0) > (rank.finite_step or 0)]
     if not ranks or group.spec.trial:
@@ -103,7 +107,7 @@ def _warn_of_final_nan(group: Group, now: float) -> Group:
     return group.with_event(now, EventReason.DIVERGED, text, rank.rank)
 
 
-def _no_step_remark(group: Group) -> str:
+def _describe_lack_of_new_steps(group: Group) -> str:
     """Return a remark if a job that started from another job's checkpoint made no step."""
     origin = group.spec.origin
     if origin is None or group.restore is None or group.restore.step != origin.step:
@@ -134,14 +138,14 @@ def end_idle_group(group: Group, now: float) -> Group:
     return group.close(now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
 
 
-def decide_saving(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
-    """End the ranks, then write their newest snapshots to storage."""
+def decide_saving(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
+    """Save the newest snapshots, unless the request forbids it, then close the group."""
     if group.end is None or group.end.save:
-        saving = save_final_checkpoint(group, seen, now)
-        if isinstance(saving, tuple):
-            return GroupDecision(group, saving, "WritingFinalCheckpoint", now + REPEAT_S)
-        if saving is not None:
-            group = _mark_unsaved(group, now, why=saving)
+        save_result = save_final_checkpoint(group, observation, now)
+        if isinstance(save_result, tuple):  # the actions of a save that is in progress
+            return GroupDecision(group, save_result, "WritingFinalCheckpoint", now + REPEAT_S)
+        if save_result is not None:
+            group = _mark_unsaved(group, now, why=save_result)
     if group.result.outcome is not None:
         return close_group(
             group, now, group.result.outcome, Reason(group.result.reason), group.result.message
@@ -159,10 +163,11 @@ def end_after_failure(
     return closed
 
 
-def decide_ending(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
+def decide_ending(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
+    """Give the ranks their grace period after SIGTERM, then save if requested, and close."""
     request = group.end
     assert request is not None
-    ranks = list_rank_reports(group, seen)
+    ranks = list_rank_reports(group, observation)
     is_running = any(rank.ended_at is None for rank in ranks)
     all_ended = len(ranks) == group.spec.world_size and not is_running
     deadline = group.since + request.grace_s
@@ -173,15 +178,15 @@ def decide_ending(group: Group, seen: GroupObservation, now: float) -> GroupDeci
         text = f"all ranks exited within the grace period of {request.grace_s:g} s"
     else:
         text = f"ranks still ran after the grace period of {request.grace_s:g} s; sent SIGKILL"
-        text += _dead_rank_remark(ranks)
+        text += _describe_crashed_rank(ranks)
     group = group.with_event(now, EventReason.ENDING, text)
     if request.save and group.may_hold_state:
-        return decide_saving(group.go(CoordinatorState.SAVING, now), seen, now)
+        return decide_saving(group.go(CoordinatorState.SAVING, now), observation, now)
     group = _report_unsaved(group, ranks, now)
     return close_group(group, now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
 
 
-def _dead_rank_remark(ranks: tuple[RankReport, ...]) -> str:
+def _describe_crashed_rank(ranks: tuple[RankReport, ...]) -> str:
     """Name a rank that crashed in the grace period, because others may have waited for it."""
     for rank in ranks:
         if rank.ended_at is None or rank.exit_code == 0 or rank.signal == signal.SIGTERM:
@@ -195,6 +200,7 @@ def _dead_rank_remark(ranks: tuple[RankReport, ...]) -> str:
 
 
 def _has_saved(rank: RankReport) -> bool:
+    """Return whether a rank has saved after SIGTERM. Without steps, only its exit code tells."""
     return rank.phase is RankPhase.DONE if rank.reports_steps else rank.exit_code == 0
 
 
@@ -220,6 +226,11 @@ def _report_unsaved(group: Group, ranks: tuple[RankReport, ...], now: float) -> 
 def lose_group(
     group: Group, now: float, reason: Reason, message: str, *, saves: bool = False
 ) -> GroupDecision:
+    """End the attempt as lost, so that the server starts another one.
+
+    If the nodes' memory may have a newer state than storage, it saves that first. ``saves`` asks
+    for that whatever the ``reason`` is.
+    """
     if group.recovery is not None:
         group = put_incident(
             group, replace(group.recovery.incident, action=FollowUp.RELAUNCH, action_reason=message)
@@ -228,7 +239,8 @@ def lose_group(
         reason in (Reason.CANNOT_START, Reason.START_TIMEOUT)
         and group.stage is not CoordinatorState.PLACING
     )
-    if saves or cannot_start or (reason in AFTER_WAITING and not group.first):
+    has_given_up_on_node = reason in AFTER_WAITING and not group.first
+    if saves or cannot_start or has_given_up_on_node:
         return end_after_failure(group, now, Outcome.LOST, reason, message)
     return close_group(group, now, Outcome.LOST, reason, message)  # storage has the newest state
 
@@ -236,49 +248,58 @@ def lose_group(
 def close_group(
     group: Group, now: float, outcome: Outcome, reason: Reason, message: str
 ) -> GroupDecision:
+    """Set the group's outcome, and kill the remaining ranks. It saves nothing."""
     group = group.close(now, outcome, reason, message)
     return GroupDecision(group, (StopRanks(group.generation.number),), reason, now + REPEAT_S)
 
 
-def _keeps_files(group: Group, seen: GroupObservation, now: float) -> bool:
-    """Return whether the group stays until an object store accepts the script's files."""
-    request = seen.end or group.end
-    is_urgent = group.membership.vacate is not None and group.membership.vacate.urgent
-    has_time = any(now < shutdown.deadline for shutdown in seen.shutdowns.values())
-    if (request is not None and not request.will_resume) or (is_urgent and not has_time):
+def _must_await_upload(group: Group, observation: GroupObservation, now: float) -> bool:
+    """Return whether the group must stay until an object store accepts the script's files."""
+    request = observation.end or group.end
+    is_canceled = request is not None and not request.will_resume
+    must_free_nodes = group.membership.vacate is not None and group.membership.vacate.urgent
+    has_time = any(now < shutdown.deadline for shutdown in observation.shutdowns.values())
+    if is_canceled or (must_free_nodes and not has_time):
         return False
-    retrying = (agent for agent in seen.agents if agent.status and agent.status.retries_files)
+    retrying = (
+        agent for agent in observation.agents if agent.status and agent.status.retries_files
+    )
     return any(agent.missing_since is None and not agent.node_lost for agent in retrying)
 
 
-def decide_closing(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
-    stop = (StopRanks(group.generation.number),)
-    if _keeps_files(group, seen, now):
-        problem = find_storage_problem(group, seen, needs_writes=True)
+def decide_closing(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
+    """Kill the remaining ranks, wait for them and for the script's files, then end the group."""
+    stop_actions = (StopRanks(group.generation.number),)
+    if _must_await_upload(group, observation, now):
+        problem = find_storage_problem(group, observation, needs_writes=True)
         waiting = group if problem is None else group.waiting_for_storage(now, problem)
-        return GroupDecision(waiting, stop, "WaitingForStorage", now + REPEAT_S)
+        return GroupDecision(waiting, stop_actions, "WaitingForStorage", now + REPEAT_S)
     group = replace(group, storage_wait=None)
     waited_s = now - group.since
-    if is_copying_files(seen) and waited_s <= FINAL_SAVE_S:
-        return GroupDecision(group, stop, "CopyingFiles", now + REPEAT_S)
-    gone = {agent.index for agent in list_lost_agents(seen, now)}
-    statuses = [agent.status for agent in seen.agents if agent.status and agent.index not in gone]
+    if is_copying_files(observation) and waited_s <= FINAL_SAVE_S:
+        return GroupDecision(group, stop_actions, "CopyingFiles", now + REPEAT_S)
+    lost_nodes = {agent.index for agent in list_lost_agents(observation, now)}
+    statuses = [
+        agent.status
+        for agent in observation.agents
+        if agent.status and agent.index not in lost_nodes
+    ]
     # A final checkpoint that has failed has waited for stuck processes already.
     ignores_stuck = waited_s > AGENT_RETURN_S or group.result.unsaved is not None
     all_stopped = all(status.stopped or (status.stuck and ignores_stuck) for status in statuses)
     if all_stopped or waited_s > STOP_LIMIT_S:
         assert group.result.outcome is not None
-        ended_at = group.result.ended_at or _ended_at(group, now)
+        ended_at = group.result.ended_at or _find_end_time(group, now)
         group = group.go(CoordinatorState.ENDED, now).with_result(ended_at=ended_at)
         return GroupDecision(group, (), group.result.reason)
-    return GroupDecision(group, stop, "StoppingRanks", now + REPEAT_S)
+    return GroupDecision(group, stop_actions, "StoppingRanks", now + REPEAT_S)
 
 
-def _ended_at(group: Group, now: float) -> float:
-    """Return when the last rank ended."""
+def _find_end_time(group: Group, now: float) -> float:
+    """Return when the last rank ended, or ``now`` if not all have reported their end."""
     ends = [rank.ended_at for rank in group.ranks if rank.ended_at is not None]
     return max(ends) if ends and len(ends) == len(group.ranks) else now
 
 
-def decide_ended(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
+def decide_ended(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
     return GroupDecision(group, (), group.result.reason)

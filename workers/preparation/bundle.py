@@ -34,10 +34,13 @@ def open_bundle(source: Path | IO[bytes]) -> zipfile.ZipFile:
 
 
 @contextlib.contextmanager
-def _entries(
+def _open_entries(
     url: str | None, paths: Collection[str]
 ) -> Iterator[list[tuple[zipfile.ZipFile, zipfile.ZipInfo]]]:
-    """Yield the entries at or below ``paths``. Raises UnusableJob, OSError."""
+    """Open the bundle, and yield its entries at or below ``paths``, each with the open bundle.
+
+    A bundle in an object store is downloaded first. Raises UnusableJob, OSError.
+    """
     if url is None or not paths:
         yield []
         return
@@ -50,10 +53,8 @@ def _entries(
                 source = Path(stack.enter_context(tempfile.TemporaryDirectory()), "bundle.zip")
                 with fsspec.open(url, "rb") as remote, source.open("wb") as copy:
                     shutil.copyfileobj(remote, copy)
-            bundle, folders = (
-                stack.enter_context(open_bundle(source)),
-                tuple(f"{path}/" for path in paths),
-            )
+            bundle = stack.enter_context(open_bundle(source))
+            folders = tuple(f"{path}/" for path in paths)
             yield [
                 (bundle, entry)
                 for entry in bundle.infolist()
@@ -65,20 +66,22 @@ def _entries(
 
 def unpack_bundle(url: str | None, into: Path, paths: Collection[str] = EVERYTHING) -> None:
     """Unpack the files at or below ``paths``, with their modes. Raises UnusableJob, OSError."""
-    with _entries(url, paths) as entries:
+    with _open_entries(url, paths) as entries:
         for bundle, entry in entries:
             target = Path(bundle.extract(entry, into))
-            mode = (entry.external_attr >> 16) & 0o777
+            mode = (entry.external_attr >> 16) & 0o777  # zip keeps Unix modes in the upper bits
             if mode and target.is_file():
                 os.chmod(target, mode | 0o600)
 
 
 def hash_bundle_paths(url: str | None, paths: Collection[str]) -> str:
     """Return a SHA-256 of what ``unpack_bundle`` would write. Raises like it."""
-    whole = hashlib.sha256()
-    with _entries(url, paths) as entries:
+    total_hash = hashlib.sha256()
+    with _open_entries(url, paths) as entries:
         for bundle, entry in sorted(entries, key=lambda pair: pair[1].filename):
             with bundle.open(entry) as file:
-                content = hashlib.file_digest(file, "sha256").digest()  # type: ignore[arg-type]
-            whole.update(repr((entry.filename, entry.external_attr >> 16, content)).encode())
-    return whole.hexdigest()
+                content_hash = hashlib.file_digest(file, "sha256").digest()  # type: ignore[arg-type]
+            total_hash.update(
+                repr((entry.filename, entry.external_attr >> 16, content_hash)).encode()
+            )
+    return total_hash.hexdigest()

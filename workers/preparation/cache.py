@@ -1,11 +1,11 @@
-"""The node's cache: folders that are made once, shared by jobs, and deleted when unused and space
-is needed.
+"""The node's cache: folders that are made once, and shared by jobs.
 
-Beside each folder NAME are three files:
+They are deleted when no job uses them and space is needed. Beside each folder NAME are three files:
+
 - NAME.use has a shared lock while a process needs the folder. Deleting takes the exclusive one.
 - NAME.make has an exclusive lock while a process makes the folder.
-- NAME.complete is written last. Until the folder is known to be on disk, it names the boot, so a
-  power failure invalidates it.
+- NAME.complete, its mark, is written last. Until the folder is known to be on disk, the mark holds
+  only for this boot, so a power failure invalidates it.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ DEFAULT_GB = 100.0
 FREE_SHARE = 0.1  # of the disk; below this, unused folders go even within the limit
 LOCK_POLL_S = 0.01
 FLUSH_WAIT_S = 30.0
+_WRITE_BITS = stat.S_IWUSR | stat.S_IWGRP | stat.S_IWOTH
 
 
 @dataclass(frozen=True)
@@ -43,8 +44,8 @@ class CacheEntry:
     """A complete folder. It stays until ``close``, or until this process ends."""
 
     path: Path
-    lock: int
-    folder: int = -1  # locked too, so that systemd-tmpfiles leaves it alone
+    lock: int  # the descriptor of its file NAME.use
+    folder: int = -1  # its own descriptor, locked too, so that systemd-tmpfiles leaves it alone
 
     def close(self) -> None:
         if self.folder >= 0:
@@ -68,7 +69,7 @@ class NodeCache:
 
     def __init__(self, root: Path, limit_bytes: float) -> None:
         self.root = root
-        self._limit = limit_bytes
+        self._limit_bytes = limit_bytes
         self._flushes: set[futures.Future[None]] = set()
 
     @classmethod
@@ -96,10 +97,10 @@ class NodeCache:
         make_private(self.root)
         entry = CacheEntry(self.root / name, self._lock(f"{name}.use", fcntl.LOCK_SH, waiting))
         try:
-            if self._mark(name) is None:
+            if self._read_mark(name) is None:
                 with _closing(self._lock(f"{name}.make", fcntl.LOCK_EX, waiting)):
-                    if self._mark(name) is None:
-                        self._make(entry, make)
+                    if self._read_mark(name) is None:  # another process may have made it meanwhile
+                        self._make_folder(entry, make)
             os.utime(f"{entry.path}.complete")
             entry = replace(entry, folder=os.open(entry.path, os.O_RDONLY | os.O_CLOEXEC))
             fcntl.flock(entry.folder, fcntl.LOCK_SH)
@@ -108,37 +109,41 @@ class NodeCache:
             raise
         return entry
 
-    def _make(self, entry: CacheEntry, make: Callable[[Path], None]) -> None:
+    def _make_folder(self, entry: CacheEntry, make: Callable[[Path], None]) -> None:
+        """Fill the entry's folder from scratch with ``make``, and mark it as complete."""
         Path(f"{entry.path}.complete").unlink(missing_ok=True)
-        _remove(entry.path)
+        _remove_folder(entry.path)
         self.evict()
         entry.path.mkdir()
         try:
             make(entry.path)
         except BaseException:
-            _remove(entry.path)
+            _remove_folder(entry.path)
             raise
-        self._settle(entry, self._write_mark(entry.path.name, None))
+        mark = self._write_mark(entry.path.name, size=None)
+        self._flush_in_background(entry, mark)
 
     @contextlib.contextmanager
     def changing(self, entry: CacheEntry) -> Iterator[None]:
         """Let a program change a folder that it keeps consistent by itself, such as uv's cache."""
-        self._write_mark(entry.path.name, None)
+        self._write_mark(entry.path.name, size=None)
         try:
             yield
         finally:
             with contextlib.suppress(OSError):
-                self._settle(entry, self._write_mark(entry.path.name, None))
+                mark = self._write_mark(entry.path.name, size=None)
+                self._flush_in_background(entry, mark)
 
-    def _settle(self, entry: CacheEntry, mark: dict[str, object]) -> None:
+    def _flush_in_background(self, entry: CacheEntry, mark: dict[str, object]) -> None:
         """In the background, flush the folder to disk, record its size, and apply the limit."""
         lock = os.dup(entry.lock)
         name = entry.path.name
 
         def settle() -> None:
             with _closing(lock):
-                size = _size(entry.path)
-                if _flush(lock) and self._mark(name) == mark:
+                size = _measure_disk_bytes(entry.path)
+                # Another mark means that a program has begun to change the folder again.
+                if _flush_file_system(lock) and self._read_mark(name) == mark:
                     self._write_mark(name, size)
             self.evict()
 
@@ -155,8 +160,7 @@ class NodeCache:
         self.evict(math.inf)
 
     def evict(self, needed_bytes: float = 0.0) -> None:
-        """Delete incomplete folders, then the least recently used, until ``needed_bytes`` more
-        would fit.
+        """Delete incomplete folders, then the least recently used, until ``needed_bytes`` fit.
 
         Those in use stay.
         """
@@ -164,38 +168,46 @@ class NodeCache:
         if not is_own_folder(self.root):
             return
         names = [file.stem for file in self.root.glob("*.use")]
-        marks = {name: mark for name in names if (mark := self._mark(name)) is not None}
-        sizes = {
-            name: size if isinstance(size := mark["bytes"], int) else _size(self.root / name)
-            for name, mark in marks.items()
-        }
-        for name in sorted(names, key=lambda name: self._used_at(name) if name in marks else 0.0):
+        complete_sizes: dict[str, int] = {}
+        for name in names:
+            mark = self._read_mark(name)
+            if mark is not None:
+                size = mark["bytes"]
+                if not isinstance(size, int):  # it is not on disk yet
+                    size = _measure_disk_bytes(self.root / name)
+                complete_sizes[name] = size
+        names.sort(key=lambda name: self._last_used_at(name) if name in complete_sizes else 0.0)
+        for name in names:
             disk = shutil.disk_usage(self.root)
-            fits = (
-                sum(sizes.values()) + needed_bytes <= self._limit
-                and disk.free - needed_bytes >= FREE_SHARE * disk.total
-            )
-            if (name not in marks or not fits) and self._delete(
-                name, even_if_complete=name in marks
-            ):
-                sizes.pop(name, None)
+            is_within_limit = sum(complete_sizes.values()) + needed_bytes <= self._limit_bytes
+            leaves_disk_free = disk.free - needed_bytes >= FREE_SHARE * disk.total
+            is_complete = name in complete_sizes
+            if is_complete and is_within_limit and leaves_disk_free:
+                continue
+            if self._delete(name, even_if_complete=is_complete):
+                complete_sizes.pop(name, None)
 
     def _delete(self, name: str, even_if_complete: bool) -> bool:
+        """Delete a folder with its files, unless a process uses it. Return whether we did.
+
+        Without ``even_if_complete``, also spare a folder that has been completed meanwhile.
+        """
         try:
             lock = self._lock(f"{name}.use", fcntl.LOCK_EX, _never_wait)
         except BlockingIOError:
             return False
         with _closing(lock):
-            if not even_if_complete and self._mark(name) is not None:
+            if not even_if_complete and self._read_mark(name) is not None:
                 return False
             for mark in self.root.glob(f"{name}.complete*"):
                 mark.unlink(missing_ok=True)
-            _remove(self.root / name)
+            _remove_folder(self.root / name)
             for suffix in ("make", "use"):
                 (self.root / f"{name}.{suffix}").unlink(missing_ok=True)
         return True
 
     def _lock(self, name: str, kind: int, waiting: Callable[[], None]) -> int:
+        """Wait for a ``flock`` of this ``kind`` on the file ``name``, and return its descriptor."""
         while True:
             lock = os.open(self.root / name, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             with contextlib.suppress(BlockingIOError):
@@ -206,24 +218,24 @@ class NodeCache:
             waiting()
             time.sleep(LOCK_POLL_S)
 
-    def _mark(self, name: str) -> dict[str, object] | None:
+    def _read_mark(self, name: str) -> dict[str, object] | None:
         """Return the mark of a complete folder; None for any other."""
         with contextlib.suppress(FileNotFoundError, ValueError):
             mark: dict[str, object] = json.loads((self.root / f"{name}.complete").read_text())
-            if (mark["bytes"] is not None or mark["boot"] == _boot()) and (
-                self.root / name
-            ).is_dir():
+            is_on_disk = mark["bytes"] is not None
+            is_valid = is_on_disk or mark["boot"] == _read_boot_id()
+            if is_valid and (self.root / name).is_dir():
                 return mark
         return None
 
     def _write_mark(self, name: str, size: int | None) -> dict[str, object]:
-        """``size``: None until the folder is on disk."""
-        mark: dict[str, object] = {"bytes": size, "boot": _boot(), "id": uuid.uuid4().hex}
+        """Mark a folder as complete, and return the mark. ``size`` is None until it is on disk."""
+        mark: dict[str, object] = {"bytes": size, "boot": _read_boot_id(), "id": uuid.uuid4().hex}
         draft = self.root / f"{name}.complete-{mark['id']}"
         write_atomically(self.root / f"{name}.complete", json.dumps(mark).encode(), draft=draft)
         return mark
 
-    def _used_at(self, name: str) -> float:
+    def _last_used_at(self, name: str) -> float:
         with contextlib.suppress(FileNotFoundError):
             return (self.root / f"{name}.complete").stat().st_mtime
         return 0.0
@@ -246,18 +258,22 @@ def set_writable(folder: Path, writable: bool) -> None:
     """Allow or forbid changes to all of a folder. Links are not followed."""
     for place, _, files in os.walk(folder):
         for path in (place, *(os.path.join(place, name) for name in files)):
-            if not stat.S_ISLNK(mode := os.lstat(path).st_mode) and bool(mode & 0o222) != writable:
-                os.chmod(path, mode | 0o200 if writable else mode & ~0o222)
+            mode = os.lstat(path).st_mode
+            is_writable = bool(mode & _WRITE_BITS)
+            if not stat.S_ISLNK(mode) and is_writable != writable:
+                os.chmod(path, mode | stat.S_IWUSR if writable else mode & ~_WRITE_BITS)
 
 
-def _remove(folder: Path) -> None:
-    for place, _, _ in os.walk(folder):  # only folders: files may be hard links that others use
+def _remove_folder(folder: Path) -> None:
+    """Remove a folder, even if it is read-only."""
+    # We change only the modes of folders, because files may be hard links that others use.
+    for place, _, _ in os.walk(folder):
         with contextlib.suppress(OSError):
             os.chmod(place, 0o700)
     shutil.rmtree(folder, ignore_errors=True)
 
 
-def _size(folder: Path) -> int:
+def _measure_disk_bytes(folder: Path) -> int:
     size = 0
     for place, _, files in os.walk(folder):
         for name in files:
@@ -266,12 +282,12 @@ def _size(folder: Path) -> int:
     return size
 
 
-def _flush(descriptor: int) -> bool:
+def _flush_file_system(descriptor: int) -> bool:
     """Write all of a file system to disk. One call is much faster than one for each file."""
     return bool(ctypes.CDLL(None).syncfs(descriptor) == 0)
 
 
-def _boot() -> str:
+def _read_boot_id() -> str:
     return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 

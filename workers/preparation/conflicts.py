@@ -19,17 +19,20 @@ from workers.preparation.lock import PackageLock
 
 
 def find_leftovers(
-    name: str, found: PackageLock, installed: Mapping[str, Distribution]
+    name: str, job_lock: PackageLock, installed: Mapping[str, Distribution]
 ) -> set[str]:
-    """Return the inherited packages that the installed version of ``name`` requires, but none of
-    the lock's packages.
+    """Return the inherited packages that the installed ``name`` requires, but the lock lacks.
+
+    They stay importable when the job replaces ``name`` with its own version.
     """
     if name not in installed:
         return set()
     required = {
-        needed.name for needed in _parse_requirements(installed[name]) if _is_required(needed)
+        requirement.name
+        for requirement in _parse_requirements(installed[name])
+        if _is_required(requirement)
     }
-    return (required & installed.keys()) - found.versions.keys()
+    return (required & installed.keys()) - job_lock.versions.keys()
 
 
 def fit_leftovers(
@@ -40,31 +43,34 @@ def fit_leftovers(
     Libraries use an optional package whenever they find it, even if the job has not asked for that
     extra.
     """
-    lines = []
+    extra_requirements = []
     for package in replacements:
         for name, leftover in leftovers.items():
             bounds = [
-                needed.specifier for needed in _parse_requirements(package) if needed.name == name
+                requirement.specifier
+                for requirement in _parse_requirements(package)
+                if requirement.name == name
             ]
             if bounds and not any(
                 bound.contains(leftover.version, prereleases=True) for bound in bounds
             ):
-                lines.append(f"{name}{bounds[0]}")
-    return lines
+                extra_requirements.append(f"{name}{bounds[0]}")
+    return extra_requirements
 
 
-def describe_broken(found: PackageLock, installed: Mapping[str, Distribution]) -> list[str]:
-    """Return a warning for each inherited package that the job did not ask for, and that needs
-    another version of one of the job's.
+def describe_broken(job_lock: PackageLock, installed: Mapping[str, Distribution]) -> list[str]:
+    """Return a warning for each inherited package that needs another version of one of the job's.
+
+    The packages that the job has replaced do not count.
     """
-    versions = {package["name"]: package.get("version") for package in found.packages}
+    versions = {package["name"]: package.get("version") for package in job_lock.packages}
     warnings = []
     for name in sorted(installed.keys() - versions.keys() - {"keepstep", "keepstep-server"}):
-        for needed in filter(_is_required, _parse_requirements(installed[name])):
-            version = versions.get(needed.name)
-            if version and not needed.specifier.contains(version, prereleases=True):
+        for requirement in filter(_is_required, _parse_requirements(installed[name])):
+            version = versions.get(requirement.name)
+            if version and not requirement.specifier.contains(version, prereleases=True):
                 warnings.append(
-                    f"The inherited {name} needs {needed.name}{needed.specifier}, "
+                    f"The inherited {name} needs {requirement.name}{requirement.specifier}, "
                     f"but the job has {version}. "
                     f"If anything imports {name}, add it to runtime.packages"
                 )
@@ -72,14 +78,15 @@ def describe_broken(found: PackageLock, installed: Mapping[str, Distribution]) -
 
 
 def describe_held_back(
-    found: PackageLock, unconstrained: PackageLock, asked: Collection[str]
+    job_lock: PackageLock, unconstrained: PackageLock, asked: Collection[str]
 ) -> list[str]:
-    """Return a warning for each package of ``asked`` that would be newer if the job could replace
-    the installed frameworks.
+    """Return a warning for each package of ``asked`` that the installed frameworks hold back.
+
+    ``unconstrained`` is the lock that the job would get if it could replace them.
     """
     warnings = []
     for name in sorted(asked):
-        version = found.versions.get(name)
+        version = job_lock.versions.get(name)
         newest = unconstrained.versions.get(name)
         if version and newest and Version(version) < Version(newest):
             warnings.append(
@@ -97,5 +104,6 @@ def _parse_requirements(package: Distribution) -> Iterator[Requirement]:
             yield needed
 
 
-def _is_required(needed: Requirement) -> bool:
-    return needed.marker is None or needed.marker.evaluate({"extra": ""})
+def _is_required(requirement: Requirement) -> bool:
+    """Return whether a requirement applies on this machine without any extra."""
+    return requirement.marker is None or requirement.marker.evaluate({"extra": ""})

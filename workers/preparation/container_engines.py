@@ -1,8 +1,7 @@
-"""The command lines of Podman, Docker and Apptainer, and the variables that a container must not
-get.
+"""The command lines of Podman, Docker and Apptainer, and the variables to hide from them. PURE.
 
-PURE. A container replaces only the files. It shares processes, network and shared memory with its
-node, so the agent watches it like any rank.
+A container replaces only the files. It shares processes, network and shared memory with its node,
+so the agent watches it like any rank.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ _DEVICES: dict[str, dict[str, tuple[str, ...]]] = {
     DOCKER: {NVIDIA: ("--gpus=all",), AMD: _AMD_DEVICES, INFINIBAND: ("--device=/dev/infiniband",)},
     APPTAINER: {NVIDIA: ("--nv",), AMD: ("--rocm",), INFINIBAND: ()},
 }
-_SHARED = (
+_SHARE_WITH_HOST = (
     "--network=host",
     "--pid=host",
     "--ipc=host",
@@ -54,8 +53,9 @@ class ContainerEngine:
     """Builds the command lines of Podman, Docker or Apptainer.
 
     ``name``: one of ENGINES.
-    ``options``: the operator's. ``user``: uid, gid and further groups. ``limits``: such as
-    "nofile=1:2".
+    ``options``: those that the operator adds.
+    ``user``: the uid, the gid and further groups.
+    ``limits``: resource limits, such as "nofile=1:2".
     """
 
     name: str
@@ -74,9 +74,9 @@ class ContainerEngine:
     ) -> list[str]:
         """Return the command that starts ``python`` in a new container.
 
-        ``mounts``: whether each of the node's paths is writable.
-
+        ``mounts``: the node's paths that it sees at the same place, and whether each is writable.
         ``inputs``: the node's path for each read-only destination.
+
         The container sees all GPUs. As outside, the job's variables choose among them.
         """
         bind = "--bind" if self.name == APPTAINER else "--volume"
@@ -89,18 +89,27 @@ class ContainerEngine:
         options = [f"{bind}={binds[destination]}" for destination in sorted(binds)]
         options += [option for device in devices for option in _DEVICES[self.name][device]]
         if self.name == APPTAINER:
-            own = ["--cleanenv", "--no-privs", "--no-mount=home,cwd", "--pwd=/"]
-            return [self.program, "--silent", "exec", *own, *options, *self.options, image, python]
+            fixed_options = ["--cleanenv", "--no-privs", "--no-mount=home,cwd", "--pwd=/"]
+            return [
+                self.program,
+                "--silent",
+                "exec",
+                *fixed_options,
+                *options,
+                *self.options,
+                image,
+                python,
+            ]
         # Podman's root is the user who starts it.
         uid, gid, *groups = (0, 0) if self.name == PODMAN else self.user
         options += [
             f"--user={uid}:{gid}",
             *(f"--group-add={group}" for group in groups),
-            *(f"--ulimit={one}" for one in self.limits),
+            *(f"--ulimit={limit}" for limit in self.limits),
         ]
-        # Else a file outside of the mounts would be lost in silence.
+        # Otherwise a script could write outside of the mounts, and silently lose that file.
         options += ["--read-only", "--tmpfs=/tmp:exec"]
-        own = [
+        fixed_options = [
             "--rm",
             "--pull=never",
             "--no-healthcheck",
@@ -108,54 +117,57 @@ class ContainerEngine:
             "--workdir=/",
             f"--entrypoint={python}",
         ]
-        return [self.program, "run", *own, *_SHARED, *options, *self.options, image]
+        return [
+            self.program,
+            "run",
+            *fixed_options,
+            *_SHARE_WITH_HOST,
+            *options,
+            *self.options,
+            image,
+        ]
 
 
 def hidden_variables(
-    node: Mapping[str, str],
-    of_image: Collection[str],
-    of_job: Collection[str],
+    node_variables: Mapping[str, str],
+    image_names: Collection[str],
+    job_names: Collection[str],
     mounts: Collection[str],
 ) -> dict[str, str]:
-    """Return the node's variables that would hide one of the image, or that name a path which the
-    container does not see.
+    """Return the node's variables that a container must not get.
+
+    These would hide a variable of the image, or name a path that the container does not see. The
+    job's own variables always pass.
     """
 
     def is_hidden(name: str, value: str) -> bool:
-        unseen = value.startswith("/") and not any(
+        is_unseen_path = value.startswith("/") and not any(
             PurePath(value).is_relative_to(mount) for mount in mounts
         )
-        return name in of_image or name in _SEARCH_PATHS or unseen
+        return name in image_names or name in _SEARCH_PATHS or is_unseen_path
 
     return {
         name: value
-        for name, value in node.items()
-        if name not in (*of_job, *GPU_VARIABLES, "TMPDIR") and is_hidden(name, value)
+        for name, value in node_variables.items()
+        if name not in (*job_names, *GPU_VARIABLES, "TMPDIR") and is_hidden(name, value)
     }
 
 
 def with_registry(name: str) -> str:
     """Return the name as Docker reads it. Podman would refuse a short name, or ask."""
     first, slash, _ = name.partition("/")
-    return (
-        name
-        if slash and (first == "localhost" or "." in first or ":" in first)
-        else f"docker.io/{name}"
-    )
+    begins_with_host = slash and (first == "localhost" or "." in first or ":" in first)
+    return name if begins_with_host else f"docker.io/{name}"
 
 
-def select_digests(name: str, known: Sequence[str]) -> list[str]:
-    """Return the image's references by digest in the repository of ``name``.
-
-    ``known``: in all its repositories.
-    """
+def select_digests(name: str, references: Sequence[str]) -> list[str]:
+    """Return those of an image's ``references`` that are in the same repository as ``name``."""
 
     def repository(reference: str) -> str:
-        return re.sub(r"(:[^/@]+)?(@.*)?$", "", with_registry(reference), count=1).replace(
-            "docker.io/library/", "docker.io/"
-        )
+        without_tag_and_digest = re.sub(r"(:[^/@]+)?(@.*)?$", "", with_registry(reference), count=1)
+        return without_tag_and_digest.replace("docker.io/library/", "docker.io/")
 
-    return [reference for reference in known if repository(reference) == repository(name)]
+    return [reference for reference in references if repository(reference) == repository(name)]
 
 
 def is_image_missing(output: str) -> bool:

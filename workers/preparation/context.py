@@ -1,5 +1,4 @@
-"""One node's preparation for one job: what it does now, its log, its time limit, and the folders of
-the cache that it holds.
+"""One node's preparation for one job: its progress, log, time limit and folders in the cache.
 
 The work runs in a thread. It calls ``check`` often, so that it ends soon after ``close`` or at the
 time limit.
@@ -31,9 +30,8 @@ from workers.system.private_files import explain_planted
 
 LOG_BYTES = 1 << 20  # the end is kept
 CHECK_S = 0.1
-# The log; the latter is how long a failure waits for storage.
-STORE_EVERY_S = 1.0
-STORE_LAST_S = 5.0
+STORE_EVERY_S = 1.0  # how often we store the log
+STORE_LAST_S = 5.0  # how long a failure waits until the log is stored
 
 
 class CannotPrepare(Exception):
@@ -70,15 +68,16 @@ class PreparationContext:
         self.secrets = secrets
         self.work = tmp  # the working directory, once it exists
         self.doing = ""  # for users; empty until there is real work, and after it
-        self.changed_inputs: dict[str, str] = {}  # of a retry: a sentence for users, by name
+        # For each input that differs from that of the retried job: a sentence for users.
+        self.changed_inputs: dict[str, str] = {}
         # For users, if the job's packages do not fit the inherited ones.
         self.package_conflicts = ""
-        self._node = node
+        self._node_label = node
         self._changed = changed
         self._mask = SecretMask(secrets.values())
         self._deadline = time.monotonic() + spec.timeouts.prepare_s
         self._log = b""
-        self._stored = b""
+        self._stored_log = b""
         self._log_name = f"{time.time_ns()}-{os.getpid()}.log"
         self._entries: list[CacheEntry] = []
         self._closed = False
@@ -100,13 +99,15 @@ class PreparationContext:
         }
 
     def find_parent_url(self) -> str | None:
-        """Return the folder of the job that this one retries, unless it is gone, closed to us, or
-        planted.
+        """Return the folder of the job that this one retries, if we can use it. Raises OSError.
 
-        Raises OSError.
+        We cannot if it is gone, is closed to us, or may have been made by another user.
         """
         url = self.spec.parent_url
-        if url is None or (folder := local_path(url)) is None:
+        if url is None:
+            return None
+        folder = local_path(url)
+        if folder is None:  # it is in an object store
             return url
         with contextlib.suppress(FileNotFoundError, PermissionError):
             if explain_planted(folder) is None:
@@ -139,24 +140,26 @@ class PreparationContext:
                 self.log(doing)
 
     def log(self, text: str) -> None:
-        self._append(f"[{time.strftime('%H:%M:%S', time.gmtime())} UTC] {text}\n".encode())
+        self._append_to_log(f"[{time.strftime('%H:%M:%S', time.gmtime())} UTC] {text}\n".encode())
 
-    def _append(self, data: bytes) -> None:
+    def _append_to_log(self, data: bytes) -> None:
         self._log = (self._log + data)[-LOG_BYTES:]
 
     def _store_log_until(self, done: threading.Event) -> None:
-        title = f"--- attempt {self.spec.attempt}, node {self._node} ---\n".encode()
-        last = False
-        while not last:
-            last = done.wait(STORE_EVERY_S)
+        """Store the log whenever it has changed, and a last time after ``done`` is set."""
+        title = f"--- attempt {self.spec.attempt}, node {self._node_label} ---\n".encode()
+        is_done = False
+        while not is_done:
+            is_done = done.wait(STORE_EVERY_S)
             log = self._log
-            if log != self._stored and not self._closed:  # a closed job's folder may be gone
+            if log != self._stored_log and not self._closed:  # a closed job's folder may be gone
                 with contextlib.suppress(Exception):  # a log must not stop a job
-                    text = self._mask.data(log[: self._mask.safe(log)])
+                    safe_length = self._mask.safe(log)  # the rest may be the start of a secret
+                    text = self._mask.data(log[:safe_length])
                     open_folder(self.spec.storage_url).child(PREPARATION_LOGS).write(
                         self._log_name, [title, text]
                     )
-                    self._stored = log
+                    self._stored_log = log
 
     def check(self) -> None:
         """Stop a preparation that must not continue.
@@ -188,15 +191,12 @@ class PreparationContext:
         """Hold the folder until ``close``, and return it."""
         with self._lock:
             self._entries.append(entry)
-        if self._closed:
+        if self._closed:  # the job has left meanwhile, so release the folder at once
             self.close()
         return entry.path
 
     def disk_full(self) -> CannotPrepare:
-        """Delete all that no job uses, so that the next try may fit.
-
-        Return the error for this one.
-        """
+        """Free the cache's disk so that the next try may fit, and return the error for this try."""
         self.cache.evict_all()
         return CannotPrepare(
             f"the disk of {self.cache.root} is full; "
@@ -232,21 +232,24 @@ class PreparationContext:
         with process:
             assert process.stdout is not None
             try:
-                while (chunk := self._read(process, process.stdout.fileno())) is not None:
+                pipe = process.stdout.fileno()
+                while (chunk := self._read_output(process, pipe)) is not None:
                     output = (output + chunk)[-LOG_BYTES:]
-                    self._append(b"" if quiet else chunk)
+                    if not quiet:
+                        self._append_to_log(chunk)
             finally:
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
         return process.returncode, output.decode(errors="replace")
 
-    def _read(self, process: subprocess.Popen[bytes], pipe: int) -> bytes | None:
-        """Return some output, or None once the process has ended.
+    def _read_output(self, process: subprocess.Popen[bytes], pipe: int) -> bytes | None:
+        """Return the process's next output, which may be empty, or None once it has ended.
 
-        Its children may hold the pipe for longer.
+        We don't wait for the pipe to close, because the process's children may hold it for longer.
         """
         self.check()
-        if select.select([pipe], [], [], CHECK_S)[0]:
+        readable, _, _ = select.select([pipe], [], [], CHECK_S)
+        if readable:
             chunk = os.read(pipe, 1 << 16)
             if chunk:
                 return chunk

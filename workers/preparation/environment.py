@@ -53,23 +53,22 @@ READ_ONLY = shlex.quote(
 def prepare_runtime(
     preparation: PreparationContext, runtime: RuntimeSpec, is_first: bool
 ) -> PreparedRuntime:
-    """Return the job's runtime on this node.
+    """Return the job's runtime on this node. Build its environment if the cache lacks it.
 
-    ``is_first``: of the nodes. Raises CannotPrepare, OSError, errors of storage.
+    ``is_first``: this is the job's first node. Raises CannotPrepare, OSError, errors of storage.
     """
     image = None if runtime.image is None else open_image(preparation, runtime)
-    # A package that uv has compiled in one image may not run in another.
-    uv = (
-        UvRunner(preparation)
-        if image is None
-        else UvRunner(preparation, image.prefix, f"uv-{image.described.name}")
-    )
+    if image is None:
+        uv = UvRunner(preparation)
+    else:  # each image has its own cache, because what uv compiles in one may not run in another
+        uv = UvRunner(preparation, image.prefix, cache=f"uv-{image.described.name}")
     locked, interpreter = resolve_job_lock(preparation, uv, runtime, is_first, image)
     for warning in locked.warnings:
         preparation.log(warning)
-    key = _key(preparation, uv, runtime, locked, interpreter)
-    build = partial(_build, preparation, uv, runtime, locked, interpreter)
-    for number in itertools.count():  # other jobs may still use a spoiled one, so it stays
+    key = _compute_cache_key(preparation, uv, runtime, locked, interpreter)
+    build = partial(_build_environment, preparation, uv, runtime, locked, interpreter)
+    # If an environment is spoiled, we build the next one, because other jobs may still use it.
+    for number in itertools.count():
         entry = preparation.entry(f"env-{key}-{number}", "its runtime", build)
         if _is_intact(entry.path):
             break
@@ -81,19 +80,17 @@ def prepare_runtime(
         replaced = _describe_replaced(
             interpreter, folder / f"venv/lib/python{interpreter.minor}/site-packages"
         )
-        preparation.package_conflicts = _summarize([*replaced, *locked.warnings])
+        preparation.package_conflicts = _summarize_conflicts([*replaced, *locked.warnings])
     preparation.log(f"the runtime is {folder / 'venv'}")
     python = str(folder / "venv/bin/python")
-    env = _variables(preparation, folder / "venv", runtime, interpreter)
-    return (
-        PreparedRuntime((), python, env)
-        if image is None
-        else PreparedRuntime(image.prefix, python, env, image.env, image.hidden, image.container)
-    )
+    env = _activation_variables(preparation, folder / "venv", runtime, interpreter)
+    if image is None:
+        return PreparedRuntime(python=python, env=env)
+    return PreparedRuntime(image.prefix, python, env, image.env, image.hidden, image.container)
 
 
 def _describe_replaced(base: BaseInterpreter, site: Path) -> list[str]:
-    """Name the frameworks of ``base`` that the job's own packages hide."""
+    """Return a warning if the job's packages in ``site`` hide frameworks that ``base`` has."""
     modules = tuple(
         module
         for module in base.frameworks
@@ -101,17 +98,17 @@ def _describe_replaced(base: BaseInterpreter, site: Path) -> list[str]:
     )
     if not modules:
         return []
-    own = BaseInterpreter(base.path, base.version, (str(site),), modules)
+    job_interpreter = BaseInterpreter(base.path, base.version, (str(site),), modules)
     return [
         (
-            f"The job's packages need {_list_versions(own, modules)}, "
+            f"The job's packages need {_list_versions(job_interpreter, modules)}, "
             f"so it does not use the installed {_list_versions(base, modules)}. "
             "If you did not intend that, loosen the versions in `runtime`"
         )
     ]
 
 
-def _summarize(conflicts: list[str]) -> str:
+def _summarize_conflicts(conflicts: list[str]) -> str:
     if not conflicts:
         return ""
     shown = cut_text(". ".join(map(str, conflicts)), SHOWN_CONFLICTS)
@@ -126,53 +123,59 @@ def _list_versions(interpreter: BaseInterpreter, modules: tuple[str, ...]) -> st
     return ", ".join(names.get(canonicalize_name(module), module) for module in modules)
 
 
-def _key(
+def _compute_cache_key(
     preparation: PreparationContext,
     uv: UvRunner,
     runtime: RuntimeSpec,
     locked: PackageLock,
     interpreter: BaseInterpreter,
 ) -> str:
-    node = (
+    """Return a hash of all that the environment depends on. Jobs with equal keys share one."""
+    node_facts = (
         interpreter,
         runtime.inherits and interpreter.listing(),
         KEEPSTEP,
         platform.machine(),
         os.confstr("CS_GNU_LIBC_VERSION"),
     )
-    setup = runtime.setup and (runtime.setup, uv.secrets, sorted(uv.variables.items()))
-    job = lock.list_external_packages(locked) and preparation.spec.storage_url
-    return hashlib.sha256(
-        repr((lock.with_secrets(locked, uv.secrets).text, node, setup, job)).encode()
-    ).hexdigest()[:32]
+    # A setup command sees the secrets and the indexes.
+    setup_facts = runtime.setup and (runtime.setup, uv.secrets, sorted(uv.variables.items()))
+    # No hash covers a package from a folder outside the code, so such a job shares with no other.
+    job_identity = lock.list_external_packages(locked) and preparation.spec.storage_url
+    facts = (lock.with_secrets(locked, uv.secrets).text, node_facts, setup_facts, job_identity)
+    return hashlib.sha256(repr(facts).encode()).hexdigest()[:32]
 
 
-def _packages(folder: Path) -> str:
+def _list_packages(folder: Path) -> str:
+    """Return the name and version of each package in an environment, one per line."""
     return "".join(
         sorted(f"{info.stem}\n" for info in folder.glob("venv/lib/*/site-packages/*-info"))
     )
 
 
 def _is_intact(folder: Path) -> bool:
-    """Permissions do not stop root from installing more, or a cleaner of /var/tmp from deleting
-    files that were never read.
+    """Return whether a cached environment still has its packages, and is not too old.
+
+    It is read-only. But that stops neither root from installing more, nor a cleaner of /var/tmp
+    from deleting files that were never read.
     """
+    record = folder / PACKAGES
     with contextlib.suppress(FileNotFoundError):
-        return (folder / PACKAGES).read_text() == _packages(folder) and time.time() - (
-            folder / PACKAGES
-        ).stat().st_mtime < LIFE_S
+        if record.read_text() == _list_packages(folder):
+            return time.time() - record.stat().st_mtime < LIFE_S
     return False
 
 
-def _require_same_packages(preparation: PreparationContext, here: str) -> None:
-    """The lock does not cover what ``setup`` installs.
+def _require_same_packages(preparation: PreparationContext, packages_here: str) -> None:
+    """Raise CannotPrepare if this node has other packages than the first one that got here.
 
-    So compare the result with that of the job's first node.
+    The lock does not cover what ``setup`` installs, so we compare the results.
     """
     folder = open_folder(preparation.spec.storage_url)
     if folder.size(PACKAGES) is None:
-        folder.create(PACKAGES, here.encode())
-    different = sorted(set(here.split()) ^ set(read_small_file(folder, PACKAGES).decode().split()))
+        folder.create(PACKAGES, packages_here.encode())
+    recorded = read_small_file(folder, PACKAGES).decode()
+    different = sorted(set(packages_here.split()) ^ set(recorded.split()))
     if different:
         names = ", ".join(different[:6])
         raise CannotPrepare(
@@ -181,7 +184,7 @@ def _require_same_packages(preparation: PreparationContext, here: str) -> None:
         )
 
 
-def _variables(
+def _activation_variables(
     preparation: PreparationContext, venv: Path, runtime: RuntimeSpec, base: BaseInterpreter
 ) -> dict[str, str]:
     """Return the variables of the activated environment.
@@ -193,17 +196,17 @@ def _variables(
         if isinstance(base, ImagePython)
         else preparation.env.get("PATH", os.defpath)
     )
-    folders = [
-        str(venv / "bin"),
-        *([os.path.dirname(base.path)] if runtime.inherits else []),
-        search_path,
-    ]
-    return {"VIRTUAL_ENV": str(venv), "PATH": os.pathsep.join(folders)} | (
-        {} if runtime.inherits else {"PYTHONPATH": ""}
-    )
+    folders = [str(venv / "bin")]
+    if runtime.inherits:
+        folders.append(os.path.dirname(base.path))
+    folders.append(search_path)
+    variables = {"VIRTUAL_ENV": str(venv), "PATH": os.pathsep.join(folders)}
+    if not runtime.inherits:
+        variables["PYTHONPATH"] = ""
+    return variables
 
 
-def _build(
+def _build_environment(
     preparation: PreparationContext,
     uv: UvRunner,
     runtime: RuntimeSpec,
@@ -211,8 +214,9 @@ def _build(
     interpreter: BaseInterpreter,
     folder: Path,
 ) -> None:
+    """Create the environment of a lock in the empty ``folder``, and make it read-only."""
     count = len(locked.packages)
-    preparation.begin(f"installing {count} package{'s' * (count != 1)}")
+    preparation.begin(f"installing {count} {'package' if count == 1 else 'packages'}")
     _check_inherited(locked, interpreter)
     venv = folder / "venv"
     code = folder / "code"
@@ -234,9 +238,9 @@ def _build(
     (site / "keepstep-hooks.pth").write_text(PATH_LINE)
     if runtime.inherits:
         (site / "inherited.pth").write_text(interpreter.path_file)
-    env = _variables(preparation, venv, runtime, interpreter)
+    env = _activation_variables(preparation, venv, runtime, interpreter)
     env["UV_COMPILE_BYTECODE"] = uv.variables.get("UV_COMPILE_BYTECODE", "1")
-    # It may edit installed files, and hard links would spread that to other environments.
+    # A setup may edit installed files, and hard links would spread that to other environments.
     if runtime.setup:
         env["UV_LINK_MODE"] = "copy"
     if locked.packages:
@@ -244,34 +248,33 @@ def _build(
     if runtime.inherits:
         _add_scripts(venv, interpreter)
     if runtime.setup:
-        _set_up(preparation, uv, runtime, locked, interpreter, folder, env)
-    _write_pip(
-        venv,
-        (
-            f'case $1 in list|show|freeze|check) exec {shlex.quote(uv.program)} pip "$@";; esac; '
-            f"echo {READ_ONLY} >&2; exit 1"
-        ),
+        _run_setup(preparation, uv, runtime, locked, interpreter, folder, env)
+    read_only_pip = (
+        f'case $1 in list|show|freeze|check) exec {shlex.quote(uv.program)} pip "$@";; esac; '
+        f"echo {READ_ONLY} >&2; exit 1"
     )
-    (folder / PACKAGES).write_text(_packages(folder))
-    _freeze(folder)
+    _write_pip(venv, read_only_pip)
+    (folder / PACKAGES).write_text(_list_packages(folder))
+    _make_read_only(folder)
 
 
 def _check_inherited(locked: PackageLock, interpreter: BaseInterpreter) -> None:
+    """Raise CannotPrepare unless this node has the versions that the lock inherits."""
     installed = interpreter.packages() if locked.inherited else {}
     for name, version in locked.inherited.items():
         if name not in installed or Version(installed[name].version) != Version(version):
-            found = f"{name} {installed[name].version}" if name in installed else f"no {name}"
+            on_this_node = (
+                f"{name} {installed[name].version}" if name in installed else f"no {name}"
+            )
             raise CannotPrepare(
                 f"runtime: the job inherited {name} {version} when it first started, "
-                f"but this node has {found}. Install the same packages on all nodes, "
+                f"but this node has {on_this_node}. Install the same packages on all nodes, "
                 "or retry the job without runtime.inherit"
             )
 
 
 def _add_scripts(venv: Path, base: BaseInterpreter) -> None:
-    """Make inherited scripts such as ``torchrun`` run in this environment, and not in the one that
-    they come from.
-    """
+    """Make inherited scripts such as ``torchrun`` run in this environment, not in their own."""
     for script in base.scripts():
         if not os.path.lexists(venv / "bin" / script.name):
             _write_program(
@@ -292,7 +295,7 @@ def _write_program(file: Path, command: str) -> None:
     file.chmod(0o755)
 
 
-def _set_up(
+def _run_setup(
     preparation: PreparationContext,
     uv: UvRunner,
     runtime: RuntimeSpec,
@@ -301,49 +304,51 @@ def _set_up(
     folder: Path,
     env: dict[str, str],
 ) -> None:
-    """Run ``setup`` with a ``pip`` that keeps the locked versions, and leaves inherited packages
-    alone.
+    """Run the job's ``setup`` command in the new environment.
+
+    It gets a ``pip`` that keeps the locked versions, and leaves inherited packages alone.
     """
     preparation.begin("running runtime.setup")
-    set_writable(folder, True)  # copies keep the modes of uv's cache
+    set_writable(folder, writable=True)  # copies keep the modes of uv's cache
     program = shlex.quote(uv.program)
-    before = set(_packages(folder).split())
+    packages_before = set(_list_packages(folder).split())
     _write_pip(folder / "venv", f'exec {program} pip "$@" {" ".join(uv.pip_options)}')
     _write_program(folder / "venv/bin/uv", f'exec {program} "$@"')
     versions = {package["name"]: package.get("version") for package in locked.packages}
     (folder / "pinned.txt").write_text(
         "".join(f"{name}=={version}\n" for name, version in versions.items() if version)
     )
-    (folder / "inherited.txt").write_text(
-        "\n".join({"keepstep", *(base.packages() if runtime.inherits else ())} - versions.keys())
-    )
-    limits = {
+    inherited = {"keepstep"}
+    if runtime.inherits:
+        inherited.update(base.packages())
+    (folder / "inherited.txt").write_text("\n".join(inherited - versions.keys()))
+    constraints = {
         "UV_CONSTRAINT": (folder / "pinned.txt").as_uri(),
         "UV_EXCLUDE": (folder / "inherited.txt").as_uri(),
     }
     try:
-        uv.call(list(runtime.setup), folder / "code", "runtime.setup failed", env | limits)
+        uv.call(list(runtime.setup), folder / "code", "runtime.setup failed", env | constraints)
     except (FileNotFoundError, PermissionError) as error:
         raise UnusableJob(
             f"runtime.setup: cannot execute {runtime.setup[0]!r}: {error.strerror}"
         ) from error
     except UnusableJob as error:
-        hint = "; it sees only the files and folders that it names" * bool(
-            re.search("No such file|not found|not exist", str(error))
-        )
+        lacks_file = re.search("No such file|not found|not exist", str(error))
+        hint = "; it sees only the files and folders that it names" if lacks_file else ""
         raise UnusableJob(f"{error}{hint}") from None
     (folder / "venv/bin/uv").unlink()
-    gone = sorted(before - set(_packages(folder).split()))
-    if gone:
+    lost_packages = sorted(packages_before - set(_list_packages(folder).split()))
+    if lost_packages:
         raise UnusableJob(
-            f"runtime.setup replaced or removed {', '.join(gone[:6])}; "
+            f"runtime.setup replaced or removed {', '.join(lost_packages[:6])}; "
             "choose versions in runtime.packages instead"
         )
 
 
-def _freeze(folder: Path) -> None:
-    """Make the environment read-only, except for Python's bytecode. uv does not compile editable
-    packages.
+def _make_read_only(folder: Path) -> None:
+    """Make the environment read-only, except for the folders of Python's bytecode.
+
+    Those stay writable, because uv does not compile editable packages.
     """
     caches = [
         Path(place, "__pycache__")
@@ -353,6 +358,6 @@ def _freeze(folder: Path) -> None:
     for cache in caches:
         cache.parent.chmod(0o755)
         cache.mkdir(exist_ok=True)
-    set_writable(folder, False)
+    set_writable(folder, writable=False)
     for cache in caches:
         cache.chmod(0o755)

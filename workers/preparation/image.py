@@ -79,11 +79,10 @@ search_path, dict(os.environ)], result)
 class ImagePython(BaseInterpreter):
     """The Python in a job's image. The node cannot see its files.
 
-    ``described``: the folder of the cache that stands in for them. Its name covers the image's
+    ``described``: the folder of the cache that stands in for them. Its name depends on the image's
     content.
-
-    ``prefix``: runs the rest of the line in a new container. ``env``, ``hidden``, ``container``:
-    see ``PreparedRuntime``.
+    ``prefix``: a command that runs the rest of the line in a new container.
+    ``env``, ``hidden``, ``container``: see ``PreparedRuntime``.
     """
 
     described: Path
@@ -108,26 +107,60 @@ class ImagePython(BaseInterpreter):
 
 
 def open_image(preparation: PreparationContext, runtime: RuntimeSpec) -> ImagePython:
-    """Get the job's image, and return its Python.
+    """Get the job's image, and return its Python with the command that starts a container.
 
     Raises CannotPrepare, OSError, errors of storage.
     """
     assert runtime.image is not None
-    engine = _engine(preparation, runtime.image)
-    # The engine outlives the job's mark and its folder for temporary files.
-    env = {
+    engine = _find_engine(preparation, runtime.image)
+    # The engine outlives the job's mark and its folder for temporary files, so it gets neither.
+    engine_env = {
         name: value
         for name, value in preparation.env.items()
         if not name.startswith("KEEPSTEP_") and name != "TMPDIR"
     }
-    env |= {"TMPDIR": os.environ["TMPDIR"]} if "TMPDIR" in os.environ else {}
-    images = ImagePuller(preparation, engine, env)
-    image, content = images.of_job(runtime.image)
-    cache_key = repr((content, engine.name, engine.options, runtime.venv, _DESCRIBE))
-    name = f"image-{hashlib.sha256(cache_key.encode()).hexdigest()[:32]}"
-    described = preparation.keep(
-        preparation.entry(name, "its image", partial(_describe, images, runtime, image))
+    if "TMPDIR" in os.environ:
+        engine_env["TMPDIR"] = os.environ["TMPDIR"]
+    images = ImagePuller(preparation, engine, engine_env)
+    image, content_id = images.of_job(runtime.image)
+    python = _inspect_python(images, runtime, image, content_id)
+
+    mounts = _choose_mounts(preparation)
+    inputs = list_input_mounts(preparation.spec.inputs)
+    unmountable = [path for path in (*mounts, *inputs.values(), *inputs) if set(path) & set(":,")]
+    if unmountable:
+        raise CannotPrepare(
+            f"runtime.image: no container can mount {unmountable[0]}, "
+            "because that path has a colon or a comma"
+        )
+    visible_paths = [*mounts, *inputs]
+    job_names = [*preparation.spec.env, *preparation.secrets]
+    hidden = container_engines.hidden_variables(
+        preparation.env, python.env, job_names, visible_paths
     )
+    command = engine.command(image, python.path, mounts, _list_devices(preparation), inputs)
+    container = ContainerCommand(command, engine_env, hidden, sorted({*mounts, *inputs.values()}))
+    # The job's ``env`` is expanded with what a container would get without it.
+    hidden_before_job = container_engines.hidden_variables(
+        preparation.env, python.env, job_names=(), mounts=visible_paths
+    )
+    prefix = container.prefix(preparation.tmp / ".container.json")
+    return replace(python, prefix=prefix, hidden=hidden_before_job, container=container)
+
+
+def _inspect_python(
+    images: ImagePuller, runtime: RuntimeSpec, image: str, content_id: str
+) -> ImagePython:
+    """Return what the image's Python says about itself, from the cache if possible.
+
+    Raises UnusableJob if its version does not suit the job.
+    """
+    preparation = images.preparation
+    engine = images.engine
+    cache_key = repr((content_id, engine.name, engine.options, runtime.venv, _DESCRIBE))
+    name = f"image-{hashlib.sha256(cache_key.encode()).hexdigest()[:32]}"
+    entry = preparation.entry(name, "its image", partial(_describe_python, images, runtime, image))
+    described = preparation.keep(entry)
     path, version, sites, frameworks, scripts, search_path, variables = json.loads(
         (described / "python.json").read_text()
     )
@@ -139,6 +172,7 @@ def open_image(preparation: PreparationContext, runtime: RuntimeSpec) -> ImagePy
         described,
         search_path,
         tuple(scripts),
+        env=variables,
     )
     if python.version < OLDEST:
         raise UnusableJob(
@@ -150,76 +184,56 @@ def open_image(preparation: PreparationContext, runtime: RuntimeSpec) -> ImagePy
             f"runtime.python: the job needs {runtime.python}, but the image has {python.minor}; "
             "remove runtime.python"
         )
-    mounts = _mounts(preparation)
-    inputs = list_input_mounts(preparation.spec.inputs)
-    odd = [path for path in (*mounts, *inputs.values(), *inputs) if set(path) & set(":,")]
-    if odd:
-        raise CannotPrepare(
-            f"runtime.image: no container can mount {odd[0]}, "
-            "because that path has a colon or a comma"
-        )
-    hidden = container_engines.hidden_variables(
-        preparation.env,
-        variables,
-        [*preparation.spec.env, *preparation.secrets],
-        [*mounts, *inputs],
-    )
-    command = engine.command(image, path, mounts, _devices(preparation), inputs)
-    container = ContainerCommand(command, env, hidden, sorted({*mounts, *inputs.values()}))
-    hidden_before_job = container_engines.hidden_variables(
-        preparation.env, variables, (), [*mounts, *inputs]
-    )
-    prefix = container.prefix(preparation.tmp / ".container.json")
-    return replace(
-        python, prefix=prefix, env=variables, hidden=hidden_before_job, container=container
-    )
+    return python
 
 
-def _mounts(preparation: PreparationContext) -> dict[str, bool]:
+def _choose_mounts(preparation: PreparationContext) -> dict[str, bool]:
     """Return all paths of the node that the job's containers see, and whether each is writable."""
     spec = preparation.spec
-    of_node = index_variables(preparation.env, {})
-    tmp = (
-        preparation.tmp.parent
-        if preparation.tmp.parent == container_folder(spec.job_id)
-        else preparation.tmp
-    )
+    index_settings = index_variables(preparation.env, {})
+    tmp = preparation.tmp
+    if tmp.parent == container_folder(spec.job_id):  # a warm container serves later attempts too
+        tmp = tmp.parent
     writable = [
         preparation.cache.root,
         local_path(spec.storage_url) or user_folder(USERS_TMP) / spec.job_id,
         tmp,
         user_folder(SHM),
     ]
-    of_indexes = [
+    index_paths = [
         word
         for name in ("SSL_CERT_FILE", "UV_CONFIG_FILE", "UV_FIND_LINKS")
-        for word in of_node.get(name, "").split(",")
+        for word in index_settings.get(name, "").split(",")
     ]
-    read_only = [Path(keepstep.__file__).parent, find_uv_bin(), "/etc/uv", *of_indexes]
+    read_only = [Path(keepstep.__file__).parent, find_uv_bin(), "/etc/uv", *index_paths]
     if spec.inputs:  # they are prepared later, but only a path that exists can be mounted
         make_private(user_folder(LINKS))
         read_only.append(user_folder(LINKS))
-    found = dict.fromkeys(map(str, read_only), False) | dict.fromkeys(map(str, writable), True)
+    is_writable_by_path = dict.fromkeys(map(str, read_only), False) | dict.fromkeys(
+        map(str, writable), True
+    )
     return {
-        form: mode
-        for path, mode in found.items()
+        spelling: is_writable
+        for path, is_writable in is_writable_by_path.items()
         if os.path.isabs(path) and os.path.exists(path)
-        for form in _forms(path)
+        for spelling in _list_spellings(path)
     }
 
 
-def _forms(path: str) -> set[str]:
-    """Programs may name a path with or without its symbolic links."""
+def _list_spellings(path: str) -> set[str]:
+    """Return the path with and without its symbolic links, because programs may use either."""
     return {os.path.normpath(path), os.path.realpath(path)}
 
 
-def _engine(preparation: PreparationContext, image: str) -> ContainerEngine:
+def _find_engine(preparation: PreparationContext, image: str) -> ContainerEngine:
+    """Return the container engine that the operator has chosen, or else the first on PATH."""
     chosen = os.environ.get(ENGINE)
     if chosen and os.path.basename(chosen) not in ENGINES:
         raise CannotPrepare(
             f"{ENGINE} on the node must be {', '.join(ENGINES)} or a path to one of them, "
             f"not {chosen!r}"
         )
+    # Only Apptainer runs an image from a file.
     allowed = (APPTAINER,) if image.startswith("/") else ENGINES
     wanted = [chosen] if chosen and os.path.basename(chosen) in allowed else allowed
     for name in wanted:
@@ -231,7 +245,7 @@ def _engine(preparation: PreparationContext, image: str) -> ContainerEngine:
                 program,
                 shlex.split(os.environ.get(OPTIONS, "")),
                 user,
-                _limits(),
+                _format_resource_limits(),
             )
     raise CannotPrepare(
         f"runtime.image: this node has no {' or '.join(wanted)} on its PATH; "
@@ -239,8 +253,8 @@ def _engine(preparation: PreparationContext, image: str) -> ContainerEngine:
     )
 
 
-def _limits() -> list[str]:
-    """Return this process's limits.
+def _format_resource_limits() -> list[str]:
+    """Return this process's resource limits as "name=soft:hard", for the container.
 
     An engine's defaults lock too little memory for InfiniBand, or exceed what the node allows.
     """
@@ -248,38 +262,45 @@ def _limits() -> list[str]:
         name: resource.getrlimit(getattr(resource, f"RLIMIT_{name.upper()}"))
         for name in ("nofile", "memlock", "stack", "nproc")
     }
-    pids = int(Path("/proc/sys/kernel/pid_max").read_text())  # Podman lowers its own limit to this
-    soft, hard = (
-        pids if limit == resource.RLIM_INFINITY else min(limit, pids) for limit in limits["nproc"]
+    # Podman lowers its own limit of processes to this, so a container cannot get more.
+    max_pids = int(Path("/proc/sys/kernel/pid_max").read_text())
+    soft_pids, hard_pids = (
+        max_pids if limit == resource.RLIM_INFINITY else min(limit, max_pids)
+        for limit in limits["nproc"]
     )
-    return [
-        f"{name}={pair[0]}:{pair[1]}" for name, pair in (limits | {"nproc": (soft, hard)}).items()
-    ]
+    limits["nproc"] = (soft_pids, hard_pids)
+    return [f"{name}={soft}:{hard}" for name, (soft, hard) in limits.items()]
 
 
-def _devices(preparation: PreparationContext) -> list[str]:
-    gpus = container_engines.AMD if detect_vendor() is AMD else container_engines.NVIDIA
-    return [gpus] * bool(preparation.spec.resources.gpus_per_node) + [
-        container_engines.INFINIBAND
-    ] * os.path.isdir("/dev/infiniband")
+def _list_devices(preparation: PreparationContext) -> list[str]:
+    """Return the kinds of devices that the job's containers need."""
+    devices = []
+    if preparation.spec.resources.gpus_per_node:
+        devices.append(
+            container_engines.AMD if detect_vendor() is AMD else container_engines.NVIDIA
+        )
+    if os.path.isdir("/dev/infiniband"):
+        devices.append(container_engines.INFINIBAND)
+    return devices
 
 
-def _describe(images: ImagePuller, runtime: RuntimeSpec, image: str, folder: Path) -> None:
+def _describe_python(images: ImagePuller, runtime: RuntimeSpec, image: str, folder: Path) -> None:
+    """Start the image's Python once, and let it write its description into ``folder``."""
     preparation = images.preparation
     preparation.begin("reading its image")
     candidates = ("python3", "python") if runtime.venv is None else (f"{runtime.venv}/bin/python",)
     for python in candidates:
-        command = images.engine.command(image, python, {str(folder): True}, (), {})
+        command = images.engine.command(
+            image, python, mounts={str(folder): True}, devices=(), inputs={}
+        )
         code, output = preparation.run(
             [*command, "-c", _DESCRIBE, str(folder)], preparation.tmp, images.env, quiet=True
         )
         if code == 0:
             return
         if not _NO_PROGRAM.search(output):
-            raise CannotPrepare(
-                f"runtime.image: {NOT_STARTED}: "
-                f"{' '.join(output.split())[-1000:] or f'exit code {code}'}"
-            )
+            reason = " ".join(output.split())[-1000:] or f"exit code {code}"
+            raise CannotPrepare(f"runtime.image: {NOT_STARTED}: {reason}")
     raise UnusableJob(
         f"runtime.image: the image has no {candidates[0]}; "
         "add Python 3.10 or newer, or name its folder in runtime.venv"

@@ -32,7 +32,8 @@ class ImagePin:
     """The exact image that all nodes and attempts of a job use.
 
     ``name``: as in the spec.
-    ``id``: of its content. ``digests``: references by which a registry may have that content.
+    ``id``: identifies its content.
+    ``digests``: references by which a registry may have that content.
     """
 
     name: str
@@ -42,9 +43,9 @@ class ImagePin:
 
 @dataclass(frozen=True)
 class ImagePuller:
-    """The images of one node.
+    """Gets images onto this node with its container engine.
 
-    ``env``: for the engine. Methods raise CannotPrepare, OSError, errors of storage.
+    ``env``: the variables for the engine. Methods raise CannotPrepare, OSError, errors of storage.
     """
 
     preparation: PreparationContext
@@ -52,25 +53,32 @@ class ImagePuller:
     env: Mapping[str, str]
 
     def of_job(self, name: str) -> tuple[str, str]:
-        """Return what the engine calls the job's image, and the id of its content."""
+        """Get the job's image. Return what the engine calls it, and the id of its content.
+
+        The first node to get here pins the image for all. A retry keeps the pin of its parent.
+        """
         spec = self.preparation.spec
         pin = _read_pin(spec.storage_url)
         if pin is None:
             parent_url = self.preparation.find_parent_url()
-            earlier = None if parent_url is None else _read_pin(parent_url)
-            pin = earlier if earlier is not None and earlier.name == name else self._newest(name)
+            parent_pin = None if parent_url is None else _read_pin(parent_url)
+            if parent_pin is not None and parent_pin.name == name:
+                pin = parent_pin
+            else:
+                pin = self._pin_newest(name)
             open_folder(spec.storage_url).create(PIN, json.dumps(vars(pin)).encode())
-            pin = _read_pin(spec.storage_url)
+            pin = _read_pin(spec.storage_url)  # another node may have been faster
             assert pin is not None
         self.preparation.log(f"the image is {(pin.digests or [pin.id])[0]}")
         if self.engine.name == APPTAINER:
-            return self._file(pin), pin.id
-        found = self._local(pin)
-        return found, found
+            return self._ensure_sif_file(pin), pin.id
+        image_id = self._ensure_in_engine(pin)
+        return image_id, image_id
 
-    def _newest(self, name: str) -> ImagePin:
+    def _pin_newest(self, name: str) -> ImagePin:
+        """Return a pin for what ``name`` means now. If a pull fails, use the node's own copy."""
         if name.startswith("/"):
-            return ImagePin(name, _file_id(name), [])
+            return ImagePin(name, _identify_sif_file(name), [])
         if self.engine.name == APPTAINER:
             if "@" not in name:
                 raise UnusableJob(
@@ -78,43 +86,46 @@ class ImagePuller:
                     "the same for the whole job; "
                     "write NAME@sha256:DIGEST, or the path of a .sif file"
                 )
-            # It refuses a tag beside a digest.
-            return ImagePin(name, name.partition("@")[2], [re.sub(r":[^/@]+@", "@", name)])
-        if "@" in name and (found := self._inspect(name, with_registry(name))):
-            return found
-        problem = self._pull(name)
-        found = self._inspect(name, name if problem else with_registry(name))
-        if found is None:
-            raise problem or CannotPrepare(
+            without_tag = re.sub(r":[^/@]+@", "@", name)  # Apptainer refuses a tag beside a digest
+            return ImagePin(name, id=name.partition("@")[2], digests=[without_tag])
+        # A digest never changes its meaning, so a local image needs no pull.
+        if "@" in name and (pin := self._inspect(name, with_registry(name))):
+            return pin
+        pull_error = self._pull(name)
+        pin = self._inspect(name, name if pull_error else with_registry(name))
+        if pin is None:
+            raise pull_error or CannotPrepare(
                 f"runtime.image: {self.engine.name} lost {name} right after it pulled it"
             )
-        if problem:
+        if pull_error:
             self.preparation.log(f"{name} was not pulled, so the job uses the node's own copy")
-        return found
+        return pin
 
-    def _local(self, pin: ImagePin) -> str:
+    def _ensure_in_engine(self, pin: ImagePin) -> str:
         """Return the id of the pinned image, and pull it if necessary."""
         for reference in (pin.id, *pin.digests):
-            found = self._inspect(pin.name, reference)
-            if found:
-                return found.id
+            image = self._inspect(pin.name, reference)
+            if image:
+                return image.id
         problems = []
         for reference in pin.digests:
             problem = self._pull(reference)
             if problem is not None:
                 problems.append(problem)
-            elif found := self._inspect(pin.name, reference):
-                return found.id
-        raise next(
-            (problem for problem in problems if not isinstance(problem, UnusableJob)), None
-        ) or UnusableJob(
+            elif image := self._inspect(pin.name, reference):
+                return image.id
+        for problem in problems:
+            if not isinstance(problem, UnusableJob):  # it may pass, so don't blame the job
+                raise problem
+        raise UnusableJob(
             f"runtime.image: the job started with {pin.name} as {pin.id[:19]}, "
             "which neither this node nor a registry has. "
             f"Push that image, or delete {PIN} in the job's folder and retry the job"
         )
 
     def _inspect(self, name: str, reference: str) -> ImagePin | None:
-        code, output = self._run(
+        """Return a pin named ``name`` for the engine's image ``reference``; None if it lacks it."""
+        code, output = self._run_engine(
             "image", "inspect", "--format", "{{.Id}} {{json .RepoDigests}}", reference, quiet=True
         )
         if code != 0:
@@ -122,7 +133,7 @@ class ImagePuller:
                 return None
             raise CannotPrepare(
                 f"runtime.image: {self.engine.name} does not work on this node: "
-                f"{_last_words(code, output)}"
+                f"{_last_output_line(code, output)}"
             )
         content, digests = output.splitlines()[-1].split(" ", 1)
         return ImagePin(
@@ -131,30 +142,33 @@ class ImagePuller:
             select_digests(name, json.loads(digests) or []),
         )
 
-    def _pull(self, reference: str, *target: str) -> CannotPrepare | None:
-        """Return the error, if any. ``target``: Apptainer's file."""
+    def _pull(self, reference: str, *sif_arguments: str) -> CannotPrepare | None:
+        """Pull an image. Return the error instead of raising it, and None on success.
+
+        ``sif_arguments``: only for Apptainer, its options and the file to write.
+        """
         if reference.startswith("localhost/"):  # Podman's name for images that have no registry
             return UnusableJob(
                 f"runtime.image: this node has no image {reference}; "
                 "build it on all nodes, or push it to a registry"
             )
         self.preparation.begin("pulling its image")
-        code, output = self._run(
-            "pull", *target, f"{'docker://' if target else ''}{with_registry(reference)}"
-        )
+        scheme = "docker://" if sif_arguments else ""
+        code, output = self._run_engine("pull", *sif_arguments, scheme + with_registry(reference))
         if code == 0:
             return None
-        words = _last_words(code, output)
-        if is_image_missing(words):
+        last_line = _last_output_line(code, output)
+        if is_image_missing(last_line):
             return UnusableJob(
-                f"runtime.image: cannot pull {reference}: {words}. "
+                f"runtime.image: cannot pull {reference}: {last_line}. "
                 "Check the name, and that the nodes are logged in"
             )
-        return CannotPrepare(f"runtime.image: cannot pull {reference}: {words}")
+        return CannotPrepare(f"runtime.image: cannot pull {reference}: {last_line}")
 
-    def _file(self, pin: ImagePin) -> str:
+    def _ensure_sif_file(self, pin: ImagePin) -> str:
+        """Return the path of the pinned image for Apptainer. Pull it if the cache lacks it."""
         if pin.name.startswith("/"):
-            if _file_id(pin.name) != pin.id:
+            if _identify_sif_file(pin.name) != pin.id:
                 raise UnusableJob(
                     f"runtime.image: {pin.name} is not the file with which the job started. "
                     f"Put that file back, or delete {PIN} in the job's folder and retry the job"
@@ -172,18 +186,16 @@ class ImagePuller:
             assert problem is not None
             raise problem
 
-        return str(
-            self.preparation.keep(self.preparation.entry(f"sif-{pin.id[-32:]}", "its image", pull))
-            / "image.sif"
-        )
+        entry = self.preparation.entry(f"sif-{pin.id[-32:]}", "its image", pull)
+        return str(self.preparation.keep(entry) / "image.sif")
 
-    def _run(self, *arguments: str, quiet: bool = False) -> tuple[int, str]:
+    def _run_engine(self, *arguments: str, quiet: bool = False) -> tuple[int, str]:
         return self.preparation.run(
             [self.engine.program, *arguments], self.preparation.tmp, self.env, quiet=quiet
         )
 
 
-def _last_words(code: int, output: str) -> str:
+def _last_output_line(code: int, output: str) -> str:
     return output.strip().rpartition("\n")[2][-1000:] or f"exit code {code}"
 
 
@@ -198,7 +210,7 @@ def _read_pin(storage_url: str) -> ImagePin | None:
     return None
 
 
-def _file_id(path: str) -> str:
+def _identify_sif_file(path: str) -> str:
     try:
         with open(path, "rb") as file:
             return f"sif:{hashlib.sha256(file.read(SIF_HEADER_BYTES)).hexdigest()}"

@@ -25,13 +25,21 @@ def describe_difference(before: InputListing, now: InputListing) -> str | None:
     if not paths:
         return None
     path = min(paths)
-    others = len(paths) - 1
-    if path not in before or path not in now:
-        what = "is new" if path in now else "is gone"
-    elif before[path][0] != now[path][0]:
-        what = f"has {now[path][0]} bytes instead of {before[path][0]}"
+    if path not in before:
+        change = "is new"
+    elif path not in now:
+        change = "is gone"
     else:
-        what = f"has the version {now[path][1]} instead of {before[path][1]}"
-    return f"{path!r} {what}" + (
-        f", and {others} more file{'s differ' if others > 1 else ' differs'}" if others else ""
-    )
+        old_size, old_version = before[path]
+        new_size, new_version = now[path]
+        if new_size != old_size:
+            change = f"has {new_size} bytes instead of {old_size}"
+        else:
+            change = f"has the version {new_version} instead of {old_version}"
+    text = f"{path!r} {change}"
+    other_count = len(paths) - 1
+    if other_count == 1:
+        text += ", and 1 more file differs"
+    elif other_count > 1:
+        text += f", and {other_count} more files differ"
+    return text

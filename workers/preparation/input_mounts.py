@@ -33,20 +33,24 @@ def list_link_targets(name: str, source: Path) -> list[Path]:
 
     Only at its own path do an input's relative links reach other mounts.
     """
-    ours = _path_in_container(name, source)
-    return [ours] if _others_can_redirect(source) else [Path(os.path.normpath(source)), ours]
+    in_container = _path_in_container(name, source)
+    return (
+        [in_container]
+        if _others_can_redirect(source)
+        else [Path(os.path.normpath(source)), in_container]
+    )
 
 
 def list_input_mounts(inputs: Iterable[InputSpec]) -> dict[str, str]:
     """Return the node's path for each destination. Raises OSError."""
     mounts: dict[str, str] = {}
-    for given in inputs:
-        # Uploads are copied. Their paths permit reading them, and all users see the engine's
-        # command line.
-        source = None if given.kind == "upload" else local_path(given.url)
+    for job_input in inputs:
+        # Uploads are copied, not mounted. Whoever knows their path can read them, and all users
+        # see the engine's command line.
+        source = None if job_input.kind == "upload" else local_path(job_input.url)
         if source is None or not os.path.exists(source):
             continue
-        destinations = [str(_path_in_container(given.name, source))]
+        destinations = [str(_path_in_container(job_input.name, source))]
         if not _others_can_redirect(source):
             destinations += [os.path.normpath(source), os.path.realpath(source)]
         mounts |= dict.fromkeys(destinations, str(source))
@@ -54,14 +58,22 @@ def list_input_mounts(inputs: Iterable[InputSpec]) -> dict[str, str]:
 
 
 def _others_can_redirect(path: Path) -> bool:
-    trusted = (0, os.geteuid())
+    """Return whether another user could make ``path`` lead elsewhere.
+
+    That user would need to replace a part of the path, or of the target of a link on it.
+    """
+    trusted_uids = (0, os.geteuid())
     for place in (*reversed(path.parents), path):
-        folder = place.parent.stat()
-        entry = place.lstat()
-        is_kept_by_sticky_bit = folder.st_mode & stat.S_ISVTX and entry.st_uid in trusted
-        if folder.st_uid not in trusted or (_is_shared(place.parent) and not is_kept_by_sticky_bit):
+        parent_info = place.parent.stat()
+        entry_info = place.lstat()
+        is_kept_by_sticky_bit = (
+            parent_info.st_mode & stat.S_ISVTX and entry_info.st_uid in trusted_uids
+        )
+        if parent_info.st_uid not in trusted_uids or (
+            _is_shared(place.parent) and not is_kept_by_sticky_bit
+        ):
             return True
-        if stat.S_ISLNK(entry.st_mode):
+        if stat.S_ISLNK(entry_info.st_mode):
             return _others_can_redirect(place.parent / place.readlink() / path.relative_to(place))
     return False
 
@@ -69,11 +81,13 @@ def _others_can_redirect(path: Path) -> bool:
 def _is_shared(folder: Path) -> bool:
     """Return whether anyone but its owner can write there.
 
-    Ubuntu lets each user's private group write by default.
+    A group with only the owner in it does not count, because Ubuntu lets that write by default.
     """
     info = folder.stat()
-    if info.st_mode & 0o022 != stat.S_IWGRP:
-        return bool(info.st_mode & stat.S_IWOTH)
+    if info.st_mode & stat.S_IWOTH:
+        return True
+    if not info.st_mode & stat.S_IWGRP:
+        return False
     try:
         group = grp.getgrgid(info.st_gid)
         is_private = {group.gr_name, *group.gr_mem} == {pwd.getpwuid(info.st_uid).pw_name}

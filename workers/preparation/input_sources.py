@@ -27,7 +27,7 @@ from workers.storage.folders import CHUNK, local_path, open_folder, read_small_f
 # Is called with the bytes that have arrived; raises to end the copy.
 ByteCallback = Callable[[int], None]
 CopyTask = Callable[[ByteCallback], None]
-# Those of the content first.
+# The fields of fsspec's file info that can serve as a version. Hashes of the content come first.
 VERSIONS = (
     "md5Hash",
     "crc32c",
@@ -63,17 +63,16 @@ class InputSource(Protocol):
         """
 
 
-def open_input_source(given: InputSpec, env: Mapping[str, str]) -> InputSource:
+def open_input_source(job_input: InputSpec, env: Mapping[str, str]) -> InputSource:
     """Return the source for an input. ``env``: the job's variables and secrets."""
-    if given.kind == "upload":
-        return _UploadSource(given.url)
-    if given.kind == "output":
-        return _OutputSource(given.url, {})
-    is_s3 = given.url.startswith(S3)
-    return _PathSource(
-        given.url,
-        {option: env[name] for option, name in S3_OPTIONS.items() if is_s3 and name in env},
-    )
+    if job_input.kind == "upload":
+        return _UploadSource(job_input.url)
+    if job_input.kind == "output":
+        return _OutputSource(job_input.url, {})
+    options = {}
+    if job_input.url.startswith(S3):
+        options = {option: env[name] for option, name in S3_OPTIONS.items() if name in env}
+    return _PathSource(job_input.url, options)
 
 
 class _PathSource:
@@ -84,7 +83,7 @@ class _PathSource:
         self._url = url
         self._options = options
         self._is_file = False
-        self._total = 0
+        self._total_bytes = 0
 
     @cached_property
     def _remote(self) -> tuple[Any, str]:
@@ -92,41 +91,46 @@ class _PathSource:
         return filesystem, path.rstrip("/")
 
     def listing(self) -> InputListing:
+        """Return the size and the version of each file. On a disk, the version is its mtime."""
         if self.in_place is not None:
             files = walk_files(self.in_place) if self.in_place.exists() else ()
-            return {path: (info.st_size, _time(info.st_mtime)) for path, info in files}
+            return {path: (info.st_size, _format_mtime(info.st_mtime)) for path, info in files}
         filesystem, top = self._remote
         try:
-            found = filesystem.find(top, detail=True)
+            objects = filesystem.find(top, detail=True)
         except FileNotFoundError:
             return {}
-        # Such objects only mark folders.
-        found = {path: info for path, info in found.items() if not path.endswith("/")}
-        self._is_file = list(found) == [top]
+        # Objects whose names end with a slash only mark folders.
+        objects = {path: info for path, info in objects.items() if not path.endswith("/")}
+        self._is_file = list(objects) == [top]
         if self._is_file:
-            return {top.rpartition("/")[2]: _facts(filesystem.info(top))}
+            return {top.rpartition("/")[2]: _read_size_and_version(filesystem.info(top))}
         return {
-            path.removeprefix(f"{top}/"): _facts(info)
-            for path, info in found.items()
+            path.removeprefix(f"{top}/"): _read_size_and_version(info)
+            for path, info in objects.items()
             if path != top
         }
 
     def tasks(self, listing: InputListing, into: Path) -> Iterator[CopyTask]:
-        self._total = sum(size for size, _ in listing.values())
-        largest_first = sorted(listing, key=lambda path: -listing[path][0])
+        """Return a download for each file that is not empty, the largest first."""
+        sizes = {path: size for path, (size, _) in listing.items()}
+        self._total_bytes = sum(sizes.values())
+        largest_first = sorted(sizes, key=lambda path: -sizes[path])
         return (
-            partial(self._get, path, listing[path], into / path)
+            partial(self._copy_file, path, listing[path], into / path)
             for path in largest_first
-            if listing[path][0]
+            if sizes[path]
         )
 
-    def _get(self, path: str, facts: tuple[int, str], target: Path, advance: ByteCallback) -> None:
+    def _copy_file(
+        self, path: str, listed: tuple[int, str], target: Path, advance: ByteCallback
+    ) -> None:
+        """Download one file, and check its size. ``listed`` is its entry in the listing."""
+        expected_size, _ = listed
         filesystem, top = self._remote
-        options = (
-            {"max_concurrency": max(1, S3_RANGES * facts[0] // self._total)}
-            if self._url.startswith(S3)
-            else {}
-        )
+        options = {}
+        if self._url.startswith(S3):  # each file gets its share of the parallel requests
+            options["max_concurrency"] = max(1, S3_RANGES * expected_size // self._total_bytes)
         filesystem.get_file(
             top if self._is_file else f"{top}/{path}",
             str(target),
@@ -134,8 +138,8 @@ class _PathSource:
             **options,
         )
         size = target.stat().st_size
-        if size != facts[0]:
-            raise OSError(f"{size} bytes of {path!r} arrived instead of {facts[0]}")
+        if size != expected_size:
+            raise OSError(f"{size} bytes of {path!r} arrived instead of {expected_size}")
 
 
 class _OutputSource(_PathSource):
@@ -145,31 +149,46 @@ class _OutputSource(_PathSource):
     """
 
     def listing(self) -> InputListing:
-        above, _, name = self._url.rpartition("/")
+        """Return the size and the checksum of each file in the manifest.
+
+        Raises UnusableJob if the files that are really there differ from it.
+        """
+        parent_url, _, name = self._url.rpartition("/")
         try:
-            stored = {
+            in_manifest = {
                 file.path: (file.bytes, file.xxh3)
-                for file in read_manifest(open_folder(above), name)
+                for file in read_manifest(open_folder(parent_url), name)
             }
         except StateError as error:
             raise UnusableJob(
                 f"cannot list {self._url}: {error}; restore that file, or run that job again"
             ) from error
-        if not stored:
+        if not in_manifest:
             return {}
-        found = super().listing()
-        written_at = os.stat(f"{self.in_place}.json").st_mtime if self.in_place else 0.0
-        for path in sorted(stored.keys() | (found.keys() if self.in_place else ())):
-            if path not in found or path not in stored or found[path][0] != stored[path][0]:
-                raise self._damaged(path)
-            # Another job may have written to it.
-            if self.in_place and (self.in_place / path).stat().st_mtime >= written_at:
-                self._verify(path, self.in_place / path, stored[path][1])
-        return stored
+        present = super().listing()
+        manifest_mtime = 0.0
+        paths = set(in_manifest)
+        if self.in_place:  # ranks would see additional files there, but a copy leaves them out
+            manifest_mtime = os.stat(f"{self.in_place}.json").st_mtime
+            paths.update(present)
+        for path in sorted(paths):
+            if path not in present or path not in in_manifest:
+                raise self._make_damage_error(path)
+            size, _ = present[path]
+            expected_size, checksum = in_manifest[path]
+            if size != expected_size:
+                raise self._make_damage_error(path)
+            # If a file is not older than the manifest, another job may have written to it.
+            if self.in_place and (self.in_place / path).stat().st_mtime >= manifest_mtime:
+                self._verify(path, self.in_place / path, checksum)
+        return in_manifest
 
-    def _get(self, path: str, facts: tuple[int, str], target: Path, advance: ByteCallback) -> None:
-        super()._get(path, facts, target, advance)
-        self._verify(path, target, facts[1])
+    def _copy_file(
+        self, path: str, listed: tuple[int, str], target: Path, advance: ByteCallback
+    ) -> None:
+        super()._copy_file(path, listed, target, advance)
+        _, checksum = listed
+        self._verify(path, target, checksum)
 
     def _verify(self, path: str, file: Path, expected: str) -> None:
         digest = xxhash.xxh3_64()
@@ -177,9 +196,9 @@ class _OutputSource(_PathSource):
             while chunk := content.read(CHUNK):
                 digest.update(chunk)
         if digest.hexdigest() != expected:
-            raise self._damaged(path)
+            raise self._make_damage_error(path)
 
-    def _damaged(self, path: str) -> UnusableJob:
+    def _make_damage_error(self, path: str) -> UnusableJob:
         return UnusableJob(
             f"{path!r} in {self._url} differs from what its job stored; "
             "restore that folder, or run that job again"
@@ -195,45 +214,47 @@ class _UploadSource:
         self._folder = open_folder(url)
         self._id = url.rpartition("/")[2]
 
-    def _manifest(self) -> upload_manifest.UploadManifest:
+    def _read_manifest(self) -> upload_manifest.UploadManifest:
         data = read_small_file(self._folder, upload_manifest.MANIFEST, upload_manifest.MAX_MANIFEST)
         if not upload_manifest.matches_upload_id(self._id, data):
-            raise self._damaged("its list of files")
+            raise self._make_damage_error("its list of files")
         return upload_manifest.UploadManifest.parse(data)
 
     def listing(self) -> InputListing:
         try:
-            return {path: (size, self._id) for path, size in self._manifest().files.items()}
+            return {path: (size, self._id) for path, size in self._read_manifest().files.items()}
         except FileNotFoundError:
             return {}
 
     def tasks(self, listing: InputListing, into: Path) -> Iterator[CopyTask]:
-        manifest = self._manifest()
+        manifest = self._read_manifest()
         for part, spans in zip(
             manifest.parts,
             upload_manifest.split_into_parts(manifest.files, manifest.part_bytes),
             strict=True,
         ):
-            yield partial(self._get, part, spans, into)
+            yield partial(self._copy_part, part, spans, into)
 
-    def _get(
+    def _copy_part(
         self, part: str, spans: list[upload_manifest.FileSpan], into: Path, advance: ByteCallback
     ) -> None:
+        """Download a part, which is named after its checksum, and spread it over its files."""
         try:
             data = b"".join(self._folder.child(upload_manifest.PARTS).read(part))
         except FileNotFoundError:
             data = b""
         if upload_manifest.part_checksum(data) != part:
-            raise self._damaged(repr(spans[0][0]))
-        rest = memoryview(data)
+            first_path, _, _ = spans[0]
+            raise self._make_damage_error(repr(first_path))
+        unwritten = memoryview(data)
         for path, offset, length in spans:
             with (into / path).open("r+b") as file:
                 file.seek(offset)
-                file.write(rest[:length])
-            rest = rest[length:]
+                file.write(unwritten[:length])
+            unwritten = unwritten[length:]
         advance(len(data))
 
-    def _damaged(self, what: str) -> UnusableJob:
+    def _make_damage_error(self, what: str) -> UnusableJob:
         return UnusableJob(
             f"upload {self._id} is damaged at {what}; "
             f"run `keepstep upload --delete {self._id}`, and upload it again"
@@ -249,12 +270,12 @@ class _CopyProgress(fsspec.Callback):  # type: ignore[misc]
         self._advance(inc)
 
 
-def _facts(info: Mapping[str, Any]) -> tuple[int, str]:
-    return int(info["size"] or 0), str(
-        next((info[name] for name in VERSIONS if info.get(name)), "")
-    ).strip('"')
+def _read_size_and_version(info: Mapping[str, Any]) -> tuple[int, str]:
+    """Return an object's entry for a listing, given fsspec's info about it."""
+    version = next((info[name] for name in VERSIONS if info.get(name)), "")
+    return int(info["size"] or 0), str(version).strip('"')
 
 
-def _time(seconds: float) -> str:
-    """Whole seconds, because the clients of some network file systems disagree about fractions."""
+def _format_mtime(seconds: float) -> str:
+    """Format a time in whole seconds. Clients of some network disks disagree about fractions."""
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))

@@ -68,144 +68,152 @@ def prepare_inputs(preparation: PreparationContext, is_first: bool) -> None:
 
     ``is_first``: this is the first node. Raises CannotPrepare, and OSError if a disk is full.
     """
-    for given in preparation.spec.inputs:
+    for job_input in preparation.spec.inputs:
         try:
-            _prepare(preparation, given, preparation.work / FOLDER / given.name, is_first)
+            _prepare_input(
+                preparation, job_input, preparation.work / FOLDER / job_input.name, is_first
+            )
         except CannotPrepare as error:
-            raise type(error)(f"inputs.{given.name}: {error}") from error
+            raise type(error)(f"inputs.{job_input.name}: {error}") from error
         except Exception as error:  # storage libraries raise many types
             if getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
                 raise
             raise CannotPrepare(
-                f"inputs.{given.name}: cannot get {given.url}: {type(error).__name__}: {error}"
+                f"inputs.{job_input.name}: cannot get {job_input.url}: "
+                f"{type(error).__name__}: {error}"
             ) from error
 
 
-def _prepare(
-    preparation: PreparationContext, given: InputSpec, place: Path, is_first: bool
+def _prepare_input(
+    preparation: PreparationContext, job_input: InputSpec, link: Path, is_first: bool
 ) -> None:
-    preparation.begin(f"checking inputs/{given.name}")
-    source = open_input_source(given, preparation.job_variables)
-    listing = _checked_listing(preparation, given, source)
+    """Check one input, copy it to the cache unless it is used in place, and link to it."""
+    preparation.begin(f"checking inputs/{job_input.name}")
+    source = open_input_source(job_input, preparation.job_variables)
+    listing = _list_and_check(preparation, job_input, source)
     if is_first and preparation.spec.first_generation == 0:
-        _compare_with_parent(preparation, given, listing)
-    data = source.in_place or _ensure_cached(preparation, given, source, listing)
+        _compare_with_parent(preparation, job_input, listing)
+    data_path = source.in_place or _ensure_cached(preparation, job_input, source, listing)
     preparation.log(
-        f"inputs/{given.name} has {len(listing)} files, {format_mib_or_gib(_total(listing))}, "
-        f"in {data.resolve()}"
+        f"inputs/{job_input.name} has {len(listing)} files, "
+        f"{format_mib_or_gib(_total_bytes(listing))}, in {data_path.resolve()}"
     )
     runtime = preparation.spec.runtime
-    targets = (
-        list_link_targets(given.name, data)
-        if source.in_place and runtime and runtime.image
-        else [data]
-    )
+    is_mounted_in_container = source.in_place and runtime and runtime.image
+    targets = [data_path]
+    if is_mounted_in_container:
+        targets = list_link_targets(job_input.name, data_path)
     try:
-        _link(place / data.name if data.is_file() else place, *targets)
+        if data_path.is_file():  # a single file appears inside inputs/NAME
+            link /= data_path.name
+        _make_link(link, *targets)
     except (FileExistsError, IsADirectoryError, NotADirectoryError, Untrusted) as error:
         raise UnusableJob(
-            f"the job's code has its own {FOLDER}/{given.name}; "
+            f"the job's code has its own {FOLDER}/{job_input.name}; "
             "rename the input, or list that in .keepstepignore"
         ) from error
 
 
-def _checked_listing(
-    preparation: PreparationContext, given: InputSpec, source: InputSource
+def _list_and_check(
+    preparation: PreparationContext, job_input: InputSpec, source: InputSource
 ) -> InputListing:
-    """Return the files of an input.
+    """Return the files of an input. Raises ChangedInput if they differ from the job's record.
 
     The first node to get here records them for all nodes and attempts.
     """
     url = preparation.spec.storage_url
-    _wait(preparation, [call := start_thread(source.listing)])
+    call = start_thread(source.listing)
+    _wait_for_calls(preparation, [call])
     error = call.exception()
     if isinstance(error, PermissionError):
-        # Another node has read it, so this one may lack a login.
-        kind = UnusableJob if _record(url, given) is None else CannotPrepare
-        raise kind(f"cannot read {given.url}: {error}; give the nodes access to it") from error
+        # If there is a record, another node has read it, so only this one may lack a login.
+        error_class = UnusableJob if _read_record(url, job_input) is None else CannotPrepare
+        raise error_class(
+            f"cannot read {job_input.url}: {error}; give the nodes access to it"
+        ) from error
     listing = call.result()
-    recorded = _record(url, given)
+    recorded = _read_record(url, job_input)
     if not listing and recorded is None:
         raise UnusableJob(
-            f"{given.url} does not exist or has no files; "
+            f"{job_input.url} does not exist or has no files; "
             "correct it, or make it available on all nodes"
         )
     # Another node has seen it, so a disk may not be mounted here.
     if not listing and source.in_place:
         raise CannotPrepare(
-            f"{given.url} has no files on this node, but had {len(recorded or ())} at the job's "
-            "first start; mount it"
+            f"{job_input.url} has no files on this node, but had {len(recorded or ())} "
+            "at the job's first start; mount it"
         )
     if recorded is None:
         try:
             check_paths(listing)
-        except ValueError as bad:
-            raise UnusableJob(f"{bad}; rename it in {given.url}") from bad
-        open_folder(url).child(FOLDER).create(_record_name(given), encode_listing(listing))
-        recorded = _record(url, given)
-    _require_same(given, recorded or {}, listing)
+        except ValueError as bad_name:
+            raise UnusableJob(f"{bad_name}; rename it in {job_input.url}") from bad_name
+        open_folder(url).child(FOLDER).create(_record_name(job_input), encode_listing(listing))
+        recorded = _read_record(url, job_input)  # another node may have been faster
+    _require_same(job_input, recorded or {}, listing)
     return listing
 
 
-def _require_same(given: InputSpec, recorded: InputListing, listing: InputListing) -> None:
+def _require_same(job_input: InputSpec, recorded: InputListing, listing: InputListing) -> None:
     changed = describe_difference(recorded, listing)
     if changed is not None:
         raise ChangedInput(
-            f"{given.url} has changed since the job first started: {changed}. "
+            f"{job_input.url} has changed since the job first started: {changed}. "
             "KeepStep does not resume on other data. "
             "Run `keepstep retry` to continue with the data as it is then"
         )
 
 
-def _record_name(given: InputSpec) -> str:
-    return f"{given.name}.json.gz"
+def _record_name(job_input: InputSpec) -> str:
+    return f"{job_input.name}.json.gz"
 
 
-def _record(job_url: str, given: InputSpec) -> InputListing | None:
+def _read_record(job_url: str, job_input: InputSpec) -> InputListing | None:
+    """Return an input's listing from the job's first start; None if there is none yet."""
     try:
         return decode_listing(
-            b"".join(open_folder(job_url).child(FOLDER).read(_record_name(given)))
+            b"".join(open_folder(job_url).child(FOLDER).read(_record_name(job_input)))
         )
     except FileNotFoundError:
         return None
 
 
 def _compare_with_parent(
-    preparation: PreparationContext, given: InputSpec, listing: InputListing
+    preparation: PreparationContext, job_input: InputSpec, listing: InputListing
 ) -> None:
+    """In a retry, tell the user if an input differs from that of the retried job."""
     parent_url = preparation.find_parent_url()
-    if (
-        parent_url
-        and (before := _record(parent_url, given))
-        and (changed := describe_difference(before, listing))
-    ):
+    parent_listing = _read_record(parent_url, job_input) if parent_url else None
+    if not parent_url or not parent_listing:
+        return
+    difference = describe_difference(parent_listing, listing)
+    if difference:
         text = (
-            f"inputs.{given.name} differs from that of {parent_url.rpartition('/')[2]}: "
-            f"{changed}. This retry uses the new data"
+            f"inputs.{job_input.name} differs from that of {parent_url.rpartition('/')[2]}: "
+            f"{difference}. This retry uses the new data"
         )
         preparation.log(text)
-        preparation.changed_inputs[given.name] = text
+        preparation.changed_inputs[job_input.name] = text
 
 
 def _ensure_cached(
-    preparation: PreparationContext, given: InputSpec, source: InputSource, listing: InputListing
+    preparation: PreparationContext,
+    job_input: InputSpec,
+    source: InputSource,
+    listing: InputListing,
 ) -> Path:
-    """Return the link in LINKS to an intact copy."""
-    key = hashlib.sha256(given.url.encode(errors="replace") + encode_listing(listing)).hexdigest()[
-        :32
-    ]
+    """Make sure that the cache has an intact copy of an input. Return the job's link to it."""
+    content = job_input.url.encode(errors="replace") + encode_listing(listing)
+    key = hashlib.sha256(content).hexdigest()[:32]
     for number in itertools.count():
         entry = preparation.entry(
             f"input-{key}-{number}",
-            f"inputs/{given.name}",
-            partial(_copy, preparation, given, source, listing),
+            f"inputs/{job_input.name}",
+            partial(_copy_into_cache, preparation, job_input, source, listing),
         )
         folder = preparation.keep(entry)
-        if (
-            (folder / "stamp").is_file()
-            and (folder / "files").is_dir()
-            and (folder / "stamp").read_text() == _stamp(folder / "files")
-        ):
+        if _is_copy_intact(folder):
             break
         preparation.log(f"a program has changed the copy in {folder}, so this job gets another one")
     links = user_folder(LINKS)
@@ -215,93 +223,104 @@ def _ensure_cached(
         for link in links.iterdir():
             if not link.exists():  # the cache has deleted its copy
                 link.unlink()
-        ours = links / f"{preparation.spec.job_id}.{given.name}"
-        _link(ours, folder / "files")
-    return ours
+        job_link = links / f"{preparation.spec.job_id}.{job_input.name}"
+        _make_link(job_link, folder / "files")
+    return job_link
 
 
-def _stamp(folder: Path) -> str:
-    """Return a hash that changes with every write. File modes do not stop root."""
-    return hashlib.sha256(
-        ascii(
-            [(path, info.st_size, info.st_mtime_ns) for path, info in walk_files(folder)]
-        ).encode()
-    ).hexdigest()
+def _is_copy_intact(folder: Path) -> bool:
+    """Return whether no program has changed a copy in the cache. File modes do not stop root."""
+    stamp = folder / "stamp"
+    files = folder / "files"
+    return stamp.is_file() and files.is_dir() and stamp.read_text() == _hash_file_stamps(files)
 
 
-def _copy(
+def _hash_file_stamps(folder: Path) -> str:
+    """Return a hash that changes with every write in a folder."""
+    stamps = [(path, info.st_size, info.st_mtime_ns) for path, info in walk_files(folder)]
+    return hashlib.sha256(ascii(stamps).encode()).hexdigest()
+
+
+def _copy_into_cache(
     preparation: PreparationContext,
-    given: InputSpec,
+    job_input: InputSpec,
     source: InputSource,
     listing: InputListing,
     folder: Path,
 ) -> None:
+    """Copy the listed files to ``folder/files``, make them read-only, and record their stamp."""
     check_paths(listing)  # the record proves nothing, because others can write it
-    total = _total(listing)
-    preparation.cache.evict(total)
-    free = shutil.disk_usage(folder).free
-    if free < total:
+    total_bytes = _total_bytes(listing)
+    preparation.cache.evict(total_bytes)
+    free_bytes = shutil.disk_usage(folder).free
+    if free_bytes < total_bytes:
         remedy = f"free some space, or set {ROOT} on the node to a larger disk"
         raise CannotPrepare(
-            f"it has {format_mib_or_gib(total)}, but only {format_mib_or_gib(free)} are free in "
-            f"{preparation.cache.root}; {remedy}"
+            f"it has {format_mib_or_gib(total_bytes)}, but only {format_mib_or_gib(free_bytes)} "
+            f"are free in {preparation.cache.root}; {remedy}"
         )
-    # So that a thread of a failed copy cannot write into the next one.
+    # The name is random, so that a thread of a failed copy cannot write into the next one.
     into = folder / uuid.uuid4().hex
     for path in listing:
         preparation.check()
         (into / path).parent.mkdir(parents=True, exist_ok=True)
         (into / path).touch()
     try:
-        _run(preparation, source.tasks(listing, into), f"copying inputs/{given.name}", total)
+        _run_copy_tasks(
+            preparation,
+            source.tasks(listing, into),
+            f"copying inputs/{job_input.name}",
+            total_bytes,
+        )
     except OSError:
         # A file that changed is the better explanation.
-        _require_same(given, listing, source.listing())
+        _require_same(job_input, listing, source.listing())
         raise
-    _require_same(given, listing, source.listing())  # else the copy may mix old and new data
+    _require_same(job_input, listing, source.listing())  # else the copy may mix old and new data
     files = into.rename(folder / "files")
-    set_writable(files, False)
-    (folder / "stamp").write_text(_stamp(files))
+    set_writable(files, writable=False)
+    (folder / "stamp").write_text(_hash_file_stamps(files))
 
 
-def _run(
-    preparation: PreparationContext, tasks: Iterator[CopyTask], doing: str, total: int
+def _run_copy_tasks(
+    preparation: PreparationContext, tasks: Iterator[CopyTask], doing: str, total_bytes: int
 ) -> None:
     """Run the tasks in parallel, and show their progress. The first error ends all of them."""
-    lock, ended, done, shown_at = threading.Lock(), threading.Event(), [0] * THREADS, -SHOW_S
+    tasks_lock = threading.Lock()
+    ended = threading.Event()
+    bytes_by_thread = [0] * THREADS
+    shown_at = -SHOW_S
 
     def work(thread: int) -> None:
         def advance(count: int) -> None:
-            done[thread] += count
+            bytes_by_thread[thread] += count
             if ended.is_set():
                 raise CannotPrepare("the copy has ended")
 
         while not ended.is_set():
-            with lock:
+            with tasks_lock:
                 task = next(tasks, None)
             if task is None:
                 return
             task(advance)
 
-    def show() -> None:
+    def show_progress() -> None:
         nonlocal shown_at
         if time.monotonic() - shown_at >= SHOW_S:
             shown_at = time.monotonic()
-            preparation.begin(
-                f"{doing}: {format_mib_or_gib(sum(done))} of {format_mib_or_gib(total)}"
-            )
+            copied = format_mib_or_gib(sum(bytes_by_thread))
+            preparation.begin(f"{doing}: {copied} of {format_mib_or_gib(total_bytes)}")
 
-    show()
+    show_progress()
     try:
-        for call in _wait(
-            preparation, [start_thread(work, thread) for thread in range(THREADS)], show
-        ):
-            call.result()
+        calls = [start_thread(work, thread) for thread in range(THREADS)]
+        for call in _wait_for_calls(preparation, calls, show_progress):
+            call.result()  # raises its error
     finally:
         ended.set()
 
 
-def _wait(
+def _wait_for_calls(
     preparation: PreparationContext,
     calls: Sequence[futures.Future[T]],
     waiting: Callable[[], None] = lambda: None,
@@ -318,11 +337,11 @@ def _wait(
         waiting()
 
 
-def _link(link: Path, target: Path, *alternatives: Path) -> None:
-    """Create or replace a link.
+def _make_link(link: Path, target: Path, *alternatives: Path) -> None:
+    """Create or replace a link. Other nodes may do the same meanwhile, or read through it.
 
-    Other nodes may do the same meanwhile, or read through it. Raises FileExistsError for a real
-    file. A link to one of the ``alternatives`` stays, because another node may need it.
+    A link to one of the ``alternatives`` stays, because another node may need it. Raises
+    FileExistsError for a real file.
     """
     folder = LocalFolder(link.parent)
     folder.make()
@@ -338,5 +357,5 @@ def _link(link: Path, target: Path, *alternatives: Path) -> None:
             new.replace(entry)
 
 
-def _total(listing: InputListing) -> int:
+def _total_bytes(listing: InputListing) -> int:
     return sum(size for size, _ in listing.values())

@@ -96,19 +96,19 @@ class BaseInterpreter:
         A framework is also there under its usual name if another package provides it, as
         tensorflow-cpu does.
         """
-        found: dict[str, Distribution] = {}
+        by_name: dict[str, Distribution] = {}
         for package in distributions(path=list(self.sites)):
             metadata = package.metadata
             try:
-                Version(metadata["Version"])
-                found.setdefault(canonicalize_name(metadata["Name"]), package)
+                Version(metadata["Version"])  # raises if it is invalid or missing
+                by_name.setdefault(canonicalize_name(metadata["Name"]), package)
             except (InvalidVersion, TypeError):
                 continue
         for module in self.frameworks:
             name = canonicalize_name(module)
-            if name not in found and (provider := _find_provider(module, found.values())):
-                found[name] = provider
-        return found
+            if name not in by_name and (provider := _find_provider(module, by_name.values())):
+                by_name[name] = provider
+        return by_name
 
     def scripts(self) -> list[Path]:
         """Return the programs that it runs, such as ``torchrun``."""
@@ -120,6 +120,7 @@ class BaseInterpreter:
 
 
 def _find_provider(module: str, packages: Iterable[Distribution]) -> Distribution | None:
+    """Return the package that has installed the top-level ``module``, if any."""
     for package in packages:
         files = (package.read_text("RECORD") or "").splitlines()
         if any(file.startswith(f"{module}/__init__.py,") for file in files):
@@ -128,21 +129,23 @@ def _find_provider(module: str, packages: Iterable[Distribution]) -> Distributio
 
 
 def _is_python_script(file: Path, folder: Path) -> bool:
+    """Return whether a file is a program that starts with the Python in ``folder``."""
     if not (file.is_file() and os.access(file, os.R_OK | os.X_OK)):
         return False
     with file.open("rb") as content:
         head = content.read(512)
-    return head.startswith(b"#!") and os.fsencode(folder / "python") in b"\n".join(
-        head.split(b"\n")[:2]
-    )
+    # If the path is too long for the "#!" line, installers put it into the second line.
+    first_lines = b"\n".join(head.split(b"\n")[:2])
+    return head.startswith(b"#!") and os.fsencode(folder / "python") in first_lines
 
 
 def find_interpreter(
     preparation: PreparationContext, uv: UvRunner, version: str | None
 ) -> BaseInterpreter:
-    """Return the one of ``runtime.venv``, else the node's own if it has ``version``, else another.
+    """Return the Python on which the job's environment builds. Raises CannotPrepare.
 
-    Raises CannotPrepare.
+    That is the one in ``runtime.venv``, or else the node's own. If it is not of the wanted
+    ``version``, find or download another.
     """
     runtime = preparation.spec.runtime
     assert runtime is not None
@@ -151,18 +154,17 @@ def find_interpreter(
             f"runtime.venv: {runtime.venv}/bin/python does not exist on this node; "
             "name an environment that all nodes see"
         )
-    found = _describe(
-        preparation, sys.executable if runtime.venv is None else f"{runtime.venv}/bin/python"
-    )
-    if version is None or found.has_version(version):
-        return found
+    path = sys.executable if runtime.venv is None else f"{runtime.venv}/bin/python"
+    default = _describe_interpreter(preparation, path)
+    if version is None or default.has_version(version):
+        return default
     if runtime.inherits:
         whose = "the node has" if runtime.venv is None else "runtime.venv has"
         raise UnusableJob(
-            f"runtime.python: the job needs {version}, but {whose} {found.minor}, "
+            f"runtime.python: the job needs {version}, but {whose} {default.minor}, "
             "so it cannot inherit those packages"
         )
-    return _describe(preparation, _find_other_python(preparation, uv, version))
+    return _describe_interpreter(preparation, _find_other_python(preparation, uv, version))
 
 
 def _find_other_python(preparation: PreparationContext, uv: UvRunner, version: str) -> str:
@@ -193,7 +195,8 @@ def _find_other_python(preparation: PreparationContext, uv: UvRunner, version: s
     return str(min(folder.glob("*/bin/python3")).resolve())
 
 
-def _describe(preparation: PreparationContext, path: str) -> BaseInterpreter:
+def _describe_interpreter(preparation: PreparationContext, path: str) -> BaseInterpreter:
+    """Start a Python, and ask it for its version, its folders of packages and its frameworks."""
     code, output = preparation.run(
         [path, "-E", "-c", _DESCRIBE], preparation.tmp, preparation.env, quiet=True
     )
@@ -208,11 +211,10 @@ def _describe(preparation: PreparationContext, path: str) -> BaseInterpreter:
 
 
 def write_stand_ins(base: BaseInterpreter, packages: dict[str, Distribution], folder: Path) -> None:
-    """Write a wheel with only the metadata of each package. uv cannot see installed packages, but
-    it can choose these.
+    """Write a wheel with only the metadata of each installed package.
 
-    It may also install one to build a source package. So each leads to the real packages and
-    programs of ``base``.
+    uv cannot see installed packages, but it can choose these. It may also install one to build a
+    source package. So each leads to the real packages and programs of ``base``.
     """
     programs = os.pathsep + os.path.dirname(base.path)
     path_file = f"{base.path_file}import os; os.environ['PATH'] += {programs!r}\n"
@@ -223,7 +225,8 @@ def write_stand_ins(base: BaseInterpreter, packages: dict[str, Distribution], fo
         lines = ["Metadata-Version: 2.1", f"Name: {name}", f"Version: {metadata['Version']}"]
         lines += [f"Provides-Extra: {extra}" for extra in metadata.get_all("Provides-Extra") or ()]
         requirements = package.requires or []
-        # Or uv would replace it for a conflict that the job has not caused.
+        # Drop a framework's unmet requirements. Otherwise uv would replace it, for a conflict that
+        # the job has not caused.
         if name.replace("-", "_") in base.frameworks:
             requirements = [text for text in requirements if _is_met_or_optional(text, packages)]
         lines += [f"Requires-Dist: {text}" for text in requirements]
@@ -241,11 +244,12 @@ def write_stand_ins(base: BaseInterpreter, packages: dict[str, Distribution], fo
 
 
 def _is_met_or_optional(text: str, packages: dict[str, Distribution]) -> bool:
+    """Return whether ``packages`` meet the requirement in ``text``, or only an extra has it."""
     try:
-        needed = Requirement(text)
+        requirement = Requirement(text)
     except InvalidRequirement:
         return False
-    if "extra" in str(needed.marker):
+    if "extra" in str(requirement.marker):
         return True
-    package = packages.get(canonicalize_name(needed.name))
-    return package is not None and needed.specifier.contains(package.version, prereleases=True)
+    package = packages.get(canonicalize_name(requirement.name))
+    return package is not None and requirement.specifier.contains(package.version, prereleases=True)

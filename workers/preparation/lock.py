@@ -28,11 +28,11 @@ class PackageLock:
 
     ``python``: such as "3.12".
     ``inherited``: versions of the packages that the interpreter must already have, by name.
+    ``sources``: the paths of the job's code that the environment is made from.
+    ``sources_sha256``: the hash of their content.
+    ``indexes``: URLs whose logins the installation needs.
 
-    ``sources``: the paths of the job's code that the environment is made from. ``sources_sha256``:
-    of their content.
-    ``indexes``: URLs whose logins the installation needs. In all URLs, ``${NAME}`` stands for a
-    secret.
+    In all URLs, ``${NAME}`` stands for a secret.
     """
 
     python: str
@@ -61,60 +61,62 @@ class PackageLock:
 
     @property
     def text(self) -> str:
-        ours = {name: value for name, value in vars(self).items() if name != "packages"}
+        """The lock as the text of a ``pylock.toml``."""
+        keepstep_table = {name: value for name, value in vars(self).items() if name != "packages"}
         return tomli_w.dumps(
             {
                 "lock-version": "1.0",
                 "created-by": "keepstep",
                 "packages": self.packages,
-                "tool": {"keepstep": ours},
+                "tool": {"keepstep": keepstep_table},
             }
         )
 
 
 def parse_uv_lock(text: str, python: str, available: Mapping[str, str], code: str) -> PackageLock:
-    """Convert uv's result.
+    """Convert the ``pylock.toml`` that uv wrote, and split off the packages that we can inherit.
 
-    ``available``: versions of the packages that can be inherited. ``code``: the folder in which uv
-    ran.
+    ``available``: the versions of the installed packages.
+    ``code``: the folder in which uv ran. Paths inside it become relative.
     """
     packages = []
     inherited = {}
     for package in tomllib.loads(text).get("packages", []):
-        is_own = bool(package.keys() & {"archive", "directory", "vcs"})
-        for file in _files(package):
-            place = unquote(file.get("url", "")).removeprefix("file://") or file.get("path", "")
-            if f"{place}/".startswith(f"{code}/"):
+        # Only a package from an index can equal an installed one.
+        has_own_source = bool(package.keys() & {"archive", "directory", "vcs"})
+        for file in _list_files(package):
+            location = unquote(file.get("url", "")).removeprefix("file://") or file.get("path", "")
+            if f"{location}/".startswith(f"{code}/"):
                 file.pop("url", None)
-                file["path"] = posixpath.relpath(place, code)
-                is_own = True
-        if not is_own and available.get(package["name"]) == package["version"]:
+                file["path"] = posixpath.relpath(location, code)
+                has_own_source = True
+        if not has_own_source and available.get(package["name"]) == package["version"]:
             inherited[package["name"]] = package["version"]
         else:
             packages.append(package)
     return PackageLock(python, packages, inherited)
 
 
-def _files(package: LockedPackage) -> Iterator[dict[str, Any]]:
+def _list_files(package: LockedPackage) -> Iterator[dict[str, Any]]:
+    """Yield the tables of a package's wheels, and of its other sources."""
     yield from package.get("wheels", ())
     yield from (
         package[kind] for kind in ("sdist", "archive", "directory", "vcs") if kind in package
     )
 
 
-def keep_allowed_files(found: PackageLock, hashes: Mapping[str, set[str]]) -> str | None:
+def keep_allowed_files(job_lock: PackageLock, hashes: Mapping[str, set[str]]) -> str | None:
     """Remove the files that lack one of their package's ``hashes``.
 
     Return the name of a package that has no file left, if any.
     """
-    for package in (
-        package
-        for package in found.packages
-        if package["name"] in hashes and not package.keys() & {"directory", "vcs"}
-    ):
+    for package in job_lock.packages:
+        has_no_files = package.keys() & {"directory", "vcs"}
+        if package["name"] not in hashes or has_no_files:
+            continue
         allowed = [
             file
-            for file in _files(package)
+            for file in _list_files(package)
             if file.get("hashes", {}).get("sha256") in hashes[package["name"]]
         ]
         if not allowed:
@@ -126,51 +128,62 @@ def keep_allowed_files(found: PackageLock, hashes: Mapping[str, set[str]]) -> st
     return None
 
 
-def without_secrets(found: PackageLock, secrets: Mapping[str, str]) -> PackageLock:
+def without_secrets(job_lock: PackageLock, secrets: Mapping[str, str]) -> PackageLock:
     """Return the lock with ``${NAME}`` in place of each secret in a URL."""
 
     def hide(url: str) -> str:
-        for name, value in sorted(secrets.items(), key=lambda item: -len(item[1])):
-            for spelled in (value, quote(value, safe="")) if len(value) >= SHORTEST_SECRET else ():
-                url = url.replace(spelled, f"${{{name}}}")
+        # The longest go first, because one secret may contain another.
+        for name in sorted(secrets, key=lambda name: -len(secrets[name])):
+            value = secrets[name]
+            if len(value) >= SHORTEST_SECRET:
+                for spelling in (value, quote(value, safe="")):
+                    url = url.replace(spelling, f"${{{name}}}")
         return url
 
-    return _with_urls(found, hide)
+    return _change_urls(job_lock, hide)
 
 
-def with_secrets(found: PackageLock, secrets: Mapping[str, str]) -> PackageLock:
+def with_secrets(job_lock: PackageLock, secrets: Mapping[str, str]) -> PackageLock:
     """Undo ``without_secrets``. Never store the result."""
-    return _with_urls(
-        found, lambda url: re.sub(r"\$\{(\w+)\}", lambda name: secrets.get(name[1], name[0]), url)
-    )
+
+    def look_up(placeholder: re.Match[str]) -> str:
+        return secrets.get(placeholder.group(1), placeholder.group())  # an unknown name stays
+
+    return _change_urls(job_lock, lambda url: re.sub(r"\$\{(\w+)\}", look_up, url))
 
 
-def _with_urls(found: PackageLock, change: Callable[[str], str]) -> PackageLock:
-    packages = copy.deepcopy(found.packages)
+def _change_urls(job_lock: PackageLock, change: Callable[[str], str]) -> PackageLock:
+    """Return a copy of the lock in which ``change`` has rewritten every URL."""
+    packages = copy.deepcopy(job_lock.packages)
     for package in packages:
-        for table, key in ((package, "index"), *((file, "url") for file in _files(package))):
-            if key in table:
-                table[key] = change(table[key])
-    return replace(found, packages=packages, indexes=[*map(change, found.indexes)])
+        if "index" in package:
+            package["index"] = change(package["index"])
+        for file in _list_files(package):
+            if "url" in file:
+                file["url"] = change(file["url"])
+    return replace(job_lock, packages=packages, indexes=[*map(change, job_lock.indexes)])
 
 
-def list_external_packages(found: PackageLock) -> list[str]:
+def list_external_packages(job_lock: PackageLock) -> list[str]:
     """Return the packages that are built from a folder outside of the job's code.
 
     No hash tells whether it has changed.
     """
     return [
         package["name"]
-        for package in found.packages
+        for package in job_lock.packages
         if package.get("directory", {}).get("path", "").startswith(("/", ".."))
     ]
 
 
 def list_source_paths(packages: Sequence[LockedPackage], setup: Sequence[str]) -> list[str]:
-    """Return the paths in the job's code that the packages name, and all words of ``setup`` that
-    may be such paths.
+    """Return the paths in the job's code that the environment may be made from.
+
+    These are the paths that the packages name, and all words of ``setup`` that could be one.
     """
-    words = [file["path"] for package in packages for file in _files(package) if "path" in file]
+    words = [
+        file["path"] for package in packages for file in _list_files(package) if "path" in file
+    ]
     for argument in setup:
         try:
             words += [argument, *shlex.shlex(argument, posix=True, punctuation_chars=True)]
@@ -181,9 +194,9 @@ def list_source_paths(packages: Sequence[LockedPackage], setup: Sequence[str]) -
 
 
 def format_preferences(versions: Mapping[str, str], earlier: PackageLock | None) -> str:
-    """Return a lock for uv to find as its output.
+    """Return a lock with the versions that we prefer. Those of ``earlier`` win over ``versions``.
 
-    It keeps these versions where it can, first those of ``earlier``.
+    If uv finds it in its output file, it keeps these versions where it can.
     """
     versions = {**versions, **(earlier.inherited if earlier else {})}
     packages = {name: {"name": name, "version": version} for name, version in versions.items()}

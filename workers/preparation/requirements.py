@@ -24,9 +24,11 @@ _PYPI = "https://pypi.org/simple"
 class JobRequirements:
     """The packages that a job asks for.
 
-    ``lines``: for uv.
-    ``names``: of the packages. ``hashes``: the SHA-256 that the user allows, by name. ``indexes``:
-    URLs with a login in a variable. ``env``: more variables for uv.
+    ``lines``: the requirements and options, as uv reads them.
+    ``names``: the canonical names of the packages.
+    ``hashes``: the SHA-256 hashes that the user allows, by name.
+    ``indexes``: the URLs of indexes that have a login in a variable.
+    ``env``: more variables for uv.
     """
 
     lines: list[str] = field(default_factory=list)
@@ -36,15 +38,20 @@ class JobRequirements:
     env: dict[str, str] = field(default_factory=dict)
 
     def note(self, line: str) -> None:
-        """Remember what uv does not carry from a requirement into its lock."""
-        name = re.match(r"\s*([A-Za-z0-9][\w.-]*)", line)
-        if name:
-            self.names.add(canonicalize_name(name[1]))
+        """Remember what uv does not carry from a line into its lock: a name, hashes or an index."""
+        name_match = re.match(r"\s*([A-Za-z0-9][\w.-]*)", line)
+        if name_match:
+            name = canonicalize_name(name_match.group(1))
+            self.names.add(name)
             hashes = re.findall(r"--hash[= ]sha256:(\w+)", line)
             if hashes:
-                self.hashes.setdefault(canonicalize_name(name[1]), set()).update(hashes)
-        elif index := re.match(r"\s*(?:-i|--index-url|--extra-index-url)[= ]\s*(\S*\$\{\S+)", line):
-            self.indexes.append(index[1])
+                self.hashes.setdefault(name, set()).update(hashes)
+            return
+        index_with_login = re.match(
+            r"\s*(?:-i|--index-url|--extra-index-url)[= ]\s*(\S*\$\{\S+)", line
+        )
+        if index_with_login:
+            self.indexes.append(index_with_login.group(1))
 
 
 def collect_requirements(
@@ -54,12 +61,9 @@ def collect_requirements(
 
     ``code``: a copy of the job's code. Raises CannotPrepare.
     """
-    wanted = JobRequirements(
-        [
-            *runtime.packages,
-            *([] if runtime.project is None else _export(uv, code, runtime.project)),
-        ]
-    )
+    wanted = JobRequirements(lines=list(runtime.packages))
+    if runtime.project is not None:
+        wanted.lines += _export_project(uv, code, runtime.project)
     for line in wanted.lines:
         wanted.note(line)
     if runtime.project is not None:
@@ -72,21 +76,25 @@ def collect_requirements(
                 "give a path below working_dir"
             )
         wanted.lines.append(f"-r {runtime.requirements}")
-        _note_file(wanted, file, set())
+        _note_file(wanted, file, visited=set())
     return wanted
 
 
-def _note_file(wanted: JobRequirements, file: Path, seen: set[Path]) -> None:
-    if file.is_file() and file.resolve() not in seen:
-        seen.add(file.resolve())
-        for line in re.sub(r"\\\r?\n", " ", file.read_text(errors="replace")).splitlines():
-            nested = re.match(r"\s*(?:-r|--requirement)[= ]?\s*(\S+)", line)
-            if nested:
-                _note_file(wanted, file.parent / nested[1], seen)
-            wanted.note(line.partition(" #")[0])
+def _note_file(wanted: JobRequirements, file: Path, visited: set[Path]) -> None:
+    """Note each line of a requirements file, and of the files that it includes."""
+    if not file.is_file() or file.resolve() in visited:
+        return
+    visited.add(file.resolve())
+    text = re.sub(r"\\\r?\n", " ", file.read_text(errors="replace"))  # join continued lines
+    for line in text.splitlines():
+        include = re.match(r"\s*(?:-r|--requirement)[= ]?\s*(\S+)", line)
+        if include:
+            _note_file(wanted, file.parent / include.group(1), visited)
+        without_comment = line.partition(" #")[0]
+        wanted.note(without_comment)
 
 
-def _export(uv: UvRunner, code: Path, project: str) -> list[str]:
+def _export_project(uv: UvRunner, code: Path, project: str) -> list[str]:
     """Return the project's lock as requirements.
 
     They go through the node's indexes, which may be mirrors of the ones in uv.lock.
@@ -113,6 +121,7 @@ def _export(uv: UvRunner, code: Path, project: str) -> list[str]:
         cwd=code / project,
         what="runtime.project: cannot read the project",
     )
+    # Its paths start at the project's folder, but uv will read them in the root of the code.
     return [
         re.sub(r"^(-e )?\.", rf"\1./{project}/.", line)
         for line in (code / ".keepstep.txt").read_text().splitlines()
@@ -120,16 +129,16 @@ def _export(uv: UvRunner, code: Path, project: str) -> list[str]:
 
 
 def _add_project(wanted: JobRequirements, project: Path, interpreter: BaseInterpreter) -> None:
+    """Check a uv project's lock, and take over its hashes and its indexes."""
     locked = tomllib.loads((project / "uv.lock").read_text())
-    if ".".join(map(str, interpreter.version)) not in SpecifierSet(
-        needed := locked.get("requires-python", "")
-    ):
+    needed = locked.get("requires-python", "")
+    if ".".join(map(str, interpreter.version)) not in SpecifierSet(needed):
         raise UnusableJob(
             f"runtime.python: the project needs Python {needed}, not {interpreter.minor}; "
             "set runtime.python"
         )
     packages = locked.get("package", ())
-    _check_current(tomllib.loads((project / "pyproject.toml").read_text()), packages)
+    _check_lock_is_current(tomllib.loads((project / "pyproject.toml").read_text()), packages)
     for package in packages:
         files = [*package.get("wheels", ()), package.get("sdist", {})]
         hashes = {
@@ -139,7 +148,8 @@ def _add_project(wanted: JobRequirements, project: Path, interpreter: BaseInterp
         }
         if hashes:
             wanted.hashes.setdefault(package["name"], set()).update(hashes)
-    for url in sorted({package["source"].get("registry", _PYPI) for package in packages} - {_PYPI}):
+    registries = {package["source"].get("registry", _PYPI) for package in packages}
+    for url in sorted(registries - {_PYPI}):
         wanted.lines.append(
             f"--extra-index-url {url}" if "://" in url else f"--find-links {project / url}"
         )
@@ -147,21 +157,25 @@ def _add_project(wanted: JobRequirements, project: Path, interpreter: BaseInterp
         wanted.env["UV_INDEX_STRATEGY"] = "unsafe-best-match"
 
 
-def _check_current(project: dict[str, Any], packages: list[dict[str, Any]]) -> None:
-    """uv's own check would refuse each lock that was made with another mirror."""
+def _check_lock_is_current(project: dict[str, Any], packages: list[dict[str, Any]]) -> None:
+    """Raise UnusableJob if pyproject.toml has a dependency that the locked ``packages`` miss.
+
+    We cannot use uv's own check, which refuses each lock that was made with another mirror.
+    """
     overridden = {
         canonicalize_name(Requirement(text).name)
         for text in project.get("tool", {}).get("uv", {}).get("override-dependencies", ())
     }
-    for needed in map(Requirement, project.get("project", {}).get("dependencies", ())):
-        name = canonicalize_name(needed.name)
+    for requirement in map(Requirement, project.get("project", {}).get("dependencies", ())):
+        name = canonicalize_name(requirement.name)
         versions = [package.get("version") for package in packages if package["name"] == name]
         fits = any(
-            version is None or needed.specifier.contains(version, prereleases=True)
+            version is None or requirement.specifier.contains(version, prereleases=True)
             for version in versions
         )
-        if not (fits or name in overridden or needed.marker):
+        # An overridden requirement, or one with a condition, need not be met.
+        if not (fits or name in overridden or requirement.marker):
             raise UnusableJob(
-                f"runtime.project: pyproject.toml needs {needed}, but uv.lock does not have that; "
-                "run `uv lock`"
+                f"runtime.project: pyproject.toml needs {requirement}, "
+                "but uv.lock does not have that; run `uv lock`"
             )

@@ -33,7 +33,7 @@ from workers.preparation.uv import UvRunner, end_search_at
 from workers.storage.folders import open_folder, read_small_file
 
 LARGEST_LOCK = 32 << 20
-# The others wait this long for its lock, so that a thousand nodes do not ask the index at once.
+# Other nodes wait this long for the first one's lock, so that they don't all ask the index at once.
 FIRST_NODE_S = 120.0
 POLL_S = 0.01
 LONGEST_POLL_S = 2.0
@@ -41,7 +41,7 @@ REUSE_S = 600.0  # equal jobs share a resolution for at most this long
 # Beside the copy of the code.
 STAND_INS = "installed"
 EXCLUDED = "excluded.txt"
-OF_KEEPSTEP = ("numpy>=1.23", "xxhash>=3")  # what a rank imports; it gets the node's own KeepStep
+RANK_REQUIREMENTS = ("numpy>=1.23", "xxhash>=3")  # a rank gets KeepStep itself from the node
 
 
 def resolve_job_lock(
@@ -49,30 +49,34 @@ def resolve_job_lock(
     uv: UvRunner,
     runtime: RuntimeSpec,
     is_first: bool,
-    of_image: BaseInterpreter | None,
+    image_python: BaseInterpreter | None,
 ) -> tuple[PackageLock, BaseInterpreter]:
-    """Return the job's lock and this node's interpreter for it.
+    """Return the job's lock and this node's interpreter for it. Create the lock if there is none.
 
-    ``is_first``: of the nodes. Raises CannotPrepare, errors of storage.
+    ``is_first``: this is the job's first node, for whose lock the others wait.
+    ``image_python``: the Python in the job's image, if it has one.
+
+    Raises CannotPrepare, errors of storage.
     """
     url = preparation.spec.storage_url
-    interpreter = of_image
-    found = _read_lock(url) or (None if is_first else _wait_for_lock(preparation))
-    if found is None:
-        interpreter = of_image or find_interpreter(preparation, uv, runtime.python)
-        open_folder(url).create(
-            lock.NAME, _reuse_or_resolve(preparation, uv, runtime, interpreter).text.encode()
-        )
-        found = _read_lock(url)
-        assert found is not None
-    if of_image is not None and of_image.minor != found.python:
+    interpreter = image_python
+    job_lock = _read_lock(url)
+    if job_lock is None and not is_first:
+        job_lock = _wait_for_lock(preparation)
+    if job_lock is None:
+        interpreter = image_python or find_interpreter(preparation, uv, runtime.python)
+        new_lock = _reuse_or_resolve(preparation, uv, runtime, interpreter)
+        open_folder(url).create(lock.NAME, new_lock.text.encode())
+        job_lock = _read_lock(url)  # another node may have been faster
+        assert job_lock is not None
+    if image_python is not None and image_python.minor != job_lock.python:
         raise UnusableJob(
-            f"runtime.image: it has Python {of_image.minor}, "
-            f"but the job's packages are for {found.python}; retry the job"
+            f"runtime.image: it has Python {image_python.minor}, "
+            f"but the job's packages are for {job_lock.python}; retry the job"
         )
-    if interpreter is None or interpreter.minor != found.python:
-        interpreter = find_interpreter(preparation, uv, runtime.python or found.python)
-    return found, interpreter
+    if interpreter is None or interpreter.minor != job_lock.python:
+        interpreter = find_interpreter(preparation, uv, runtime.python or job_lock.python)
+    return job_lock, interpreter
 
 
 def _read_lock(storage_url: str) -> PackageLock | None:
@@ -90,13 +94,15 @@ def _read_lock(storage_url: str) -> PackageLock | None:
 
 
 def _wait_for_lock(preparation: PreparationContext) -> PackageLock | None:
+    """Return the lock once the first node has stored it; None after FIRST_NODE_S."""
     began = time.monotonic()
-    while (found := _read_lock(preparation.spec.storage_url)) is None and (
-        waited := time.monotonic() - began
-    ) < FIRST_NODE_S:
+    while True:
+        job_lock = _read_lock(preparation.spec.storage_url)
+        waited_s = time.monotonic() - began
+        if job_lock is not None or waited_s >= FIRST_NODE_S:
+            return job_lock
         preparation.check()
-        time.sleep(min(POLL_S + waited / 20, LONGEST_POLL_S))
-    return found
+        time.sleep(min(POLL_S + waited_s / 20, LONGEST_POLL_S))  # ever longer pauses
 
 
 def _reuse_or_resolve(
@@ -105,38 +111,37 @@ def _reuse_or_resolve(
     runtime: RuntimeSpec,
     interpreter: BaseInterpreter,
 ) -> PackageLock:
+    """Resolve the job's requirements, or reuse the cached lock of an equal, recent job."""
     spec = preparation.spec
     parent_url = preparation.find_parent_url()
-    earlier = None if parent_url is None else _read_lock(parent_url)
-    if spec.parent_url is not None and earlier is None:
+    parent_lock = None if parent_url is None else _read_lock(parent_url)
+    if spec.parent_url is not None and parent_lock is None:
         preparation.log(
             "the job that this one retries has no lock, so the versions are chosen again"
         )
-    asked = (
+    job_facts = (
         runtime,
         spec.framework,
         spec.bundle_url if runtime.reads_code else None,
         uv.secrets,
         sorted(uv.variables.items()),
-        earlier,
+        parent_lock,
     )
-    given = (
+    node_facts = (
         interpreter,
         interpreter.listing() if runtime.inherits else None,
-        time.time() // REUSE_S,
+        time.time() // REUSE_S,  # so that a cached lock expires
     )
 
     def make(folder: Path) -> None:
         preparation.begin("choosing the versions of its packages")
         # Not below /tmp: see cache.default_cache_root.
         with tempfile.TemporaryDirectory(dir=folder) as scratch:
-            (folder / lock.NAME).write_text(
-                _resolve(
-                    preparation, uv, runtime, interpreter, earlier, Path(scratch).resolve()
-                ).text
-            )
+            scratch_path = Path(scratch).resolve()
+            job_lock = _resolve(preparation, uv, runtime, interpreter, parent_lock, scratch_path)
+            (folder / lock.NAME).write_text(job_lock.text)
 
-    name = f"lock-{hashlib.sha256(repr((asked, given)).encode()).hexdigest()[:32]}"
+    name = f"lock-{hashlib.sha256(repr((job_facts, node_facts)).encode()).hexdigest()[:32]}"
     with contextlib.closing(preparation.entry(name, "the versions of its packages", make)) as entry:
         return PackageLock.parse((entry.path / lock.NAME).read_text())
 
@@ -146,119 +151,145 @@ def _resolve(
     uv: UvRunner,
     runtime: RuntimeSpec,
     interpreter: BaseInterpreter,
-    earlier: PackageLock | None,
+    parent_lock: PackageLock | None,
     scratch: Path,
 ) -> PackageLock:
+    """Choose the versions of the job's packages, in the empty folder ``scratch``.
+
+    The installed frameworks stay if they can. A retry prefers the versions of its ``parent_lock``.
+    """
     spec = preparation.spec
     code = scratch / "code"
     code.mkdir()
     end_search_at(scratch)
     bundle.unpack_bundle(spec.bundle_url if runtime.reads_code else None, code)
     wanted = collect_requirements(runtime, uv, interpreter, code)
+
+    # Show uv what the job inherits.
     installed = interpreter.packages() if runtime.inherits else {}
-    frameworks: list[str] = [
-        canonicalize_name(module) for module in interpreter.frameworks if runtime.inherits
-    ]
-    wanted.lines += _missing_frameworks(spec.framework, wanted.names, frameworks)
+    frameworks: list[str] = []
+    if runtime.inherits:
+        frameworks = [canonicalize_name(module) for module in interpreter.frameworks]
+    wanted.lines += _list_missing_frameworks(spec.framework, wanted.names, frameworks)
     without_metadata = set(frameworks) - installed.keys() - wanted.names
     (scratch / EXCLUDED).write_text("\n".join(["keepstep", "keepstep-server", *without_metadata]))
     write_stand_ins(interpreter, installed, scratch / STAND_INS)
     available = {name: str(Version(package.version)) for name, package in installed.items()}
-    # A retry keeps the versions of its parent.
-    preferred = available | (earlier.versions if earlier else {})
+
+    # Resolve, and keep each installed framework, unless the parent had another version of it.
+    preferred = available | (parent_lock.versions if parent_lock else {})
     kept = [name for name in frameworks if name in available and preferred[name] == available[name]]
-    resolve = partial(_compile, uv, wanted, interpreter, available, earlier, code)
-    found, kept = _keep_installed(kept, resolve, preparation.log)
-    warnings = _find_held_back(found, wanted, resolve) if kept else []
-    more = _fit_leftovers(uv, replace(found, indexes=wanted.indexes), interpreter, installed, code)
-    if more:
-        wanted.lines += more
+    resolve = partial(_compile_lock, uv, wanted, interpreter, available, parent_lock, code)
+    job_lock, kept = _keep_installed(kept, resolve, preparation.log)
+    warnings = _find_held_back(job_lock, wanted, resolve) if kept else []
+
+    # Resolve again if inherited packages would break the job's own.
+    with_indexes = replace(job_lock, indexes=wanted.indexes)
+    extra_requirements = _fit_leftovers(uv, with_indexes, interpreter, installed, code)
+    if extra_requirements:
+        wanted.lines += extra_requirements
         try:
-            found = resolve(kept)
+            job_lock = resolve(kept)
         except UnusableJob:
             warnings.append(
-                f"The job's packages may fail without {', '.join(more)}, "
+                f"The job's packages may fail without {', '.join(extra_requirements)}, "
                 "which KeepStep cannot install. If so, don't inherit"
             )
-    warnings += conflicts.describe_broken(found, installed)
-    name = lock.keep_allowed_files(found, wanted.hashes)
+    warnings += conflicts.describe_broken(job_lock, installed)
+
+    _apply_hashes(job_lock, wanted)
+    job_lock = _add_sources(job_lock, runtime, code, spec.bundle_url)
+    job_lock = replace(job_lock, indexes=wanted.indexes, warnings=warnings)
+    return lock.without_secrets(job_lock, uv.secrets)
+
+
+def _apply_hashes(job_lock: PackageLock, wanted: JobRequirements) -> None:
+    """Remove the files that the user's hashes rule out. Raises UnusableJob if none is left."""
+    name = lock.keep_allowed_files(job_lock, wanted.hashes)
     if name:
         raise UnusableJob(
             f"runtime: the index has no file of {name} with a hash that your requirements allow; "
             "check where it comes from"
         )
+
+
+def _add_sources(
+    job_lock: PackageLock, runtime: RuntimeSpec, code: Path, bundle_url: str | None
+) -> PackageLock:
+    """Return the lock with the paths in the job's code that the build needs, and their hash."""
     sources = sorted(
         {
             str(path.relative_to(code))
-            for word in lock.list_source_paths(found.packages, runtime.setup)
+            for word in lock.list_source_paths(job_lock.packages, runtime.setup)
             for path in _find_named_paths(code, word)
         }
     )
-    found = replace(
-        found, sources=sources, sources_sha256=bundle.hash_bundle_paths(spec.bundle_url, sources)
-    )
-    return lock.without_secrets(
-        replace(found, indexes=wanted.indexes, warnings=warnings), uv.secrets
-    )
+    sources_sha256 = bundle.hash_bundle_paths(bundle_url, sources)
+    return replace(job_lock, sources=sources, sources_sha256=sources_sha256)
 
 
-def _missing_frameworks(framework: str, asked: set[str], importable: list[str]) -> list[str]:
+def _list_missing_frameworks(framework: str, asked: set[str], importable: list[str]) -> list[str]:
     """Return the packages that the job's framework needs, and that the job has not asked for."""
-    row = FRAMEWORKS[framework]
+    description = FRAMEWORKS[framework]
     missing = []
-    for package in filter(None, (row.module, *row.packages)):
-        names = (package, f"{package}-cpu", f"{package}-rocm", f"pytorch-{package}")
-        if asked.isdisjoint(names):
-            missing.append(next((name for name in names if name in importable), package))
+    for package in filter(None, (description.module, *description.packages)):
+        variants = (package, f"{package}-cpu", f"{package}-rocm", f"pytorch-{package}")
+        if asked.isdisjoint(variants):
+            # Prefer the variant that is installed.
+            missing.append(next((name for name in variants if name in importable), package))
     return missing
 
 
 def _keep_installed(
     names: list[str], resolve: Callable[[list[str]], PackageLock], log: Callable[[str], None]
 ) -> tuple[PackageLock, list[str]]:
-    """Return a lock that replaces only those of ``names`` that the job's requirements rule out, and
-    the names that it keeps.
+    """Return a lock that keeps as many of the installed frameworks ``names`` as it can.
 
-    ``resolve`` gets the ones to keep.
+    Also return the names that it keeps. Earlier names win. ``resolve`` takes the names that must
+    stay, and raises UnusableJob if the job's requirements rule that out.
     """
     if names:
         with contextlib.suppress(UnusableJob):
             return resolve(names), names
         log("trying again, now with other versions of the installed frameworks too")
-    found = resolve([])
+    job_lock = resolve([])
     kept: list[str] = []
     for name in names:
         with contextlib.suppress(UnusableJob):
-            if any(package["name"] == name for package in found.packages):
-                found = resolve([*kept, name])
+            is_replaced = any(package["name"] == name for package in job_lock.packages)
+            if is_replaced:
+                job_lock = resolve([*kept, name])
             kept.append(name)
-    return found, kept
+    return job_lock, kept
 
 
 def _find_held_back(
-    found: PackageLock, wanted: JobRequirements, resolve: Callable[[list[str]], PackageLock]
+    job_lock: PackageLock, wanted: JobRequirements, resolve: Callable[[list[str]], PackageLock]
 ) -> list[str]:
-    asked = wanted.names & {package["name"] for package in found.packages}
+    """Return a warning for each requested package that the installed frameworks keep older."""
+    asked = wanted.names & {package["name"] for package in job_lock.packages}
     if asked:
         with contextlib.suppress(UnusableJob):
-            return conflicts.describe_held_back(found, resolve([]), asked)
+            return conflicts.describe_held_back(job_lock, resolve([]), asked)
     return []
 
 
 def _fit_leftovers(
     uv: UvRunner,
-    found: PackageLock,
+    job_lock: PackageLock,
     interpreter: BaseInterpreter,
     installed: dict[str, Distribution],
     code: Path,
 ) -> list[str]:
-    """Return more requirements, so that the job's version of a package does not break on the
-    dependencies of the inherited one.
+    """Return further requirements that replace inherited packages which would break the job's.
+
+    If the job has its own version of a package, the dependencies of the inherited version stay
+    importable. The new version may use such a leftover, although it is too old or too new.
     """
     replacements = []
     leftovers = {}
-    for package in found.packages:
-        names = conflicts.find_leftovers(package["name"], found, installed)
+    for package in job_lock.packages:
+        names = conflicts.find_leftovers(package["name"], job_lock, installed)
         if names and package.get("wheels"):
             replacements.append(package)
             leftovers.update({name: installed[name] for name in sorted(names)})
@@ -267,42 +298,40 @@ def _fit_leftovers(
     # A lock lacks the extras, so read them from the wheels. uv caches those for the build.
     target = code.parent / "replacements"
     options = ["--python", interpreter.path, "--target", str(target)]
-    uv.install(replace(found, packages=replacements), options, code, {"UV_COMPILE_BYTECODE": "0"})
+    uv.install(
+        replace(job_lock, packages=replacements), options, code, {"UV_COMPILE_BYTECODE": "0"}
+    )
     return conflicts.fit_leftovers(distributions(path=[str(target)]), leftovers)
 
 
-def _compile(
+def _compile_lock(
     uv: UvRunner,
     wanted: JobRequirements,
     interpreter: BaseInterpreter,
     available: dict[str, str],
-    earlier: PackageLock | None,
+    parent_lock: PackageLock | None,
     code: Path,
     kept: list[str],
 ) -> PackageLock:
-    """``available``: the versions of the installed packages.
+    """Let uv resolve the requirements once, and return its lock. Raises UnusableJob.
 
-    Those in ``kept`` must stay, and the others are preferred.
+    ``available``: the versions of the installed packages. Those in ``kept`` must stay, and the
+    others are preferred.
     """
     tested = {name.replace("_", "-"): f"{version}.0" for name, version in TESTED.items()}
     stand_ins = code.parent / STAND_INS
     excluded = code.parent / EXCLUDED
     (code / ".keepstep.kept").write_text("".join(f"{name}=={available[name]}\n" for name in kept))
-    # The job's own would count only if its code happens to be unpacked.
+    # Hide the job's own uv.toml, which would count only if its code happens to be unpacked.
     (code / "uv.toml").write_text("")
     (code / ".keepstep.in").write_text(
-        "\n".join([*wanted.lines, *OF_KEEPSTEP, "-c .keepstep.kept"])
+        "\n".join([*wanted.lines, *RANK_REQUIREMENTS, "-c .keepstep.kept"])
     )
-    (code / lock.NAME).write_text(
-        lock.format_preferences(
-            tested | available, earlier and lock.with_secrets(earlier, uv.secrets)
-        )
-    )
-    env = wanted.env | {
-        "UV_FIND_LINKS": ",".join(
-            filter(None, (stand_ins.as_uri(), uv.variables.get("UV_FIND_LINKS")))
-        )
-    }
+    if parent_lock:
+        parent_lock = lock.with_secrets(parent_lock, uv.secrets)
+    (code / lock.NAME).write_text(lock.format_preferences(tested | available, parent_lock))
+    find_links = filter(None, (stand_ins.as_uri(), uv.variables.get("UV_FIND_LINKS")))
+    env = wanted.env | {"UV_FIND_LINKS": ",".join(find_links)}
     options = (
         "--quiet",
         "--python",

@@ -48,11 +48,10 @@ class PreparedRuntime:
     @property
     def key(self) -> str:
         """A short name that equal runtimes share."""
-        # The latter names a file of one attempt.
+        # A container's ``prefix`` names a file of one attempt, so we use its command instead.
         prefix = self.container.command if self.container else self.prefix
-        return blake2b(
-            repr((prefix, self.python, sorted(self.env.items()))).encode(), digest_size=6
-        ).hexdigest()
+        description = repr((prefix, self.python, sorted(self.env.items())))
+        return blake2b(description.encode(), digest_size=6).hexdigest()
 
 
 NODE_RUNTIME = PreparedRuntime()  # the node's own Python

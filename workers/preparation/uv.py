@@ -36,53 +36,58 @@ _DISK_FULL = re.compile(r"No space left on device|Disk quota exceeded")
 
 
 def index_variables(node: Mapping[str, str], job: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that set uv's indexes.
+    """Return the variables that set uv's indexes, given those of the node and of the job.
 
-    The job's win over the node's, and on each side uv's own win over pip's.
+    pip's settings are translated. The job's win over the node's, and on each side uv's own win
+    over pip's.
     """
-    found: dict[str, str] = {}
-    for env, files in ((node, _pip_files(node)), (job, {})):
-        own = {
+    variables: dict[str, str] = {}
+    for env, pip_settings in ((node, _read_pip_files(node)), (job, {})):
+        uv_variables = {
             name: value
             for name, value in env.items()
             if name.startswith("UV_") or name == "SSL_CERT_FILE"
         }
         for setting, (name, separator, aliases) in _FROM_PIP.items():
-            value = env.get(f"PIP_{setting.upper().replace('-', '_')}") or files.get(setting)
+            pip_variable = f"PIP_{setting.upper().replace('-', '_')}"
+            value = env.get(pip_variable) or pip_settings.get(setting)
             if value:
-                found = _without(found, aliases) | {name: separator.join(value.split())}
+                variables = _without(variables, aliases) | {name: separator.join(value.split())}
                 # pip takes the best version of all indexes, uv only looks at the first.
                 if setting == "extra-index-url":
-                    found.setdefault("UV_INDEX_STRATEGY", "unsafe-best-match")
-            if own.keys() & {name, *aliases}:
-                found = _without(found, (name, *aliases))
-        if env.get("PIP_NO_INDEX", files.get("no-index", "")).lower() in ("1", "true", "yes", "on"):
-            found["PIP_NO_INDEX"] = "1"
-        found |= own
-    return found
+                    variables.setdefault("UV_INDEX_STRATEGY", "unsafe-best-match")
+            is_set_for_uv = uv_variables.keys() & {name, *aliases}
+            if is_set_for_uv:  # drop the weaker values, under whichever name they are
+                variables = _without(variables, (name, *aliases))
+        no_index = env.get("PIP_NO_INDEX", pip_settings.get("no-index", ""))
+        if no_index.lower() in ("1", "true", "yes", "on"):
+            variables["PIP_NO_INDEX"] = "1"
+        variables |= uv_variables
+    return variables
 
 
 def _without(variables: Mapping[str, str], names: tuple[str, ...]) -> dict[str, str]:
     return {name: value for name, value in variables.items() if name not in names}
 
 
-def _pip_files(env: Mapping[str, str]) -> dict[str, str]:
+def _read_pip_files(env: Mapping[str, str]) -> dict[str, str]:
     """Return the settings in pip's files.
 
     See https://pip.pypa.io/en/stable/topics/configuration/ for their order.
     """
     home = env.get("HOME", "/nonexistent")
-    own = env.get("PIP_CONFIG_FILE", "")
-    system = [
+    chosen_file = env.get("PIP_CONFIG_FILE", "")
+    system_files = [
         f"{folder}/pip/pip.conf" for folder in env.get("XDG_CONFIG_DIRS", "/etc/xdg").split(":")
     ]
-    user = [
+    user_files = [
         f"{home}/.pip/pip.conf",
         f"{env.get('XDG_CONFIG_HOME', f'{home}/.config')}/pip/pip.conf",
     ]
     parser = configparser.RawConfigParser(strict=False)
     try:
-        parser.read([] if own == os.devnull else [*system, "/etc/pip.conf", *user, own])
+        if chosen_file != os.devnull:  # that tells pip to read no file at all
+            parser.read([*system_files, "/etc/pip.conf", *user_files, chosen_file])
     except configparser.Error as error:
         raise CannotPrepare(
             f"cannot read pip's settings on this node: {type(error).__name__} in "
@@ -106,7 +111,8 @@ class UvRunner:
     """Runs uv to prepare a job.
 
     ``variables``: those that decide which packages it finds.
-    ``prefix``: runs it in a container. ``cache``: name of its own.
+    ``prefix``: a command that runs it in a container.
+    ``cache``: the name of uv's own cache within the node's.
     """
 
     def __init__(
@@ -114,7 +120,7 @@ class UvRunner:
     ) -> None:
         self._preparation = preparation
         self.prefix = prefix
-        self._cache = cache
+        self._cache_name = cache
         self.program = find_uv_bin()
         self.secrets = dict(sorted(preparation.secrets.items()))
         self.variables = index_variables(preparation.env, preparation.job_variables)
@@ -127,17 +133,11 @@ class UvRunner:
     def run(
         self, *arguments: str | Path, cwd: Path, what: str, env: Mapping[str, str] | None = None
     ) -> None:
-        """Run uv. Raises like ``call``."""
-        self.call(
-            [
-                self.program,
-                *map(str, arguments),
-                *(self.pip_options if arguments[0] == "pip" else ()),
-            ],
-            cwd,
-            what,
-            env or {},
-        )
+        """Run uv with these arguments. ``what`` begins the error. Raises like ``call``."""
+        command = [self.program, *map(str, arguments)]
+        if arguments[0] == "pip":
+            command += self.pip_options
+        self.call(command, cwd, what, env or {})
 
     def install(
         self, locked: lock.PackageLock, options: list[str], code: Path, env: dict[str, str]
@@ -150,11 +150,8 @@ class UvRunner:
         options = [*options, "--no-deps", "--preview-features", "pylock"]
         options += [f"--refresh-package={name}" for name in lock.list_external_packages(locked)]
         if locked.indexes:  # uv takes the logins from them
-            env = env | {
-                "UV_EXTRA_INDEX_URL": " ".join(
-                    [*locked.indexes, *self.variables.get("UV_EXTRA_INDEX_URL", "").split()]
-                )
-            }
+            other_indexes = self.variables.get("UV_EXTRA_INDEX_URL", "").split()
+            env = env | {"UV_EXTRA_INDEX_URL": " ".join([*locked.indexes, *other_indexes])}
         file = code / "pylock.keepstep.toml"
         file.write_text(locked.text)
         self.run(
@@ -175,15 +172,15 @@ class UvRunner:
         ``what`` begins the error. Raises UnusableJob, CannotPrepare, OSError.
         """
         preparation = self._preparation
-        downloads = preparation.entry(self._cache, "uv's cache", lambda _: None)
-        with contextlib.closing(downloads), preparation.cache.changing(downloads):
-            node = {
+        uv_cache = preparation.entry(self._cache_name, "uv's cache", lambda _: None)
+        with contextlib.closing(uv_cache), preparation.cache.changing(uv_cache):
+            node_variables = {
                 name: value
                 for name, value in preparation.env.items()
                 if not name.startswith(("UV_", "VIRTUAL_ENV", "CONDA_PREFIX"))
             }
-            ours = {
-                "UV_CACHE_DIR": str(downloads.path),
+            fixed_variables = {
+                "UV_CACHE_DIR": str(uv_cache.path),
                 "UV_NO_PROGRESS": "1",
                 "NO_COLOR": "1",
                 "UV_SYSTEM_PYTHON": "0",
@@ -191,7 +188,11 @@ class UvRunner:
             code, output = preparation.run(
                 command,
                 cwd,
-                node | dict(preparation.secrets) | self.variables | ours | dict(env),
+                node_variables
+                | dict(preparation.secrets)
+                | self.variables
+                | fixed_variables
+                | dict(env),
                 prefix=self.prefix,
             )
         if code == 0:
@@ -202,13 +203,15 @@ class UvRunner:
 
 
 def classify_failure(what: str, code: int, output: str) -> CannotPrepare:
-    """Return the error for a program that ended with ``code``, in its own words."""
+    """Return the error for a program that ended with ``code``, in its own words.
+
+    The job is at fault, unless the program was killed or its output shows an outage.
+    """
     if code < 0 or code == 128 + signal.SIGKILL:  # a shell reports the latter for its child
         return CannotPrepare(f"{what}: the process was killed by signal {abs(code) % 128}")
-    words = " ".join(output[max(0, output.rfind("\nerror: ")) :].split())
-    words = (
-        words if len(words) <= SHOWN else f"{words[: SHOWN // 3]} ... {words[-2 * SHOWN // 3 :]}"
-    )
-    return (CannotPrepare if _OUTAGE.search(output) else UnusableJob)(
-        f"{what}: {words or f'exit code {code}'}"
-    )
+    last_error_at = max(0, output.rfind("\nerror: "))
+    reason = " ".join(output[last_error_at:].split())
+    if len(reason) > SHOWN:
+        reason = f"{reason[: SHOWN // 3]} ... {reason[-2 * SHOWN // 3 :]}"
+    error_class = CannotPrepare if _OUTAGE.search(output) else UnusableJob
+    return error_class(f"{what}: {reason or f'exit code {code}'}")

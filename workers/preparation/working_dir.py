@@ -1,5 +1,4 @@
-"""Make a rank's working directory: unpack the code bundle in the job's folder, and check that it
-does not hide the ``keepstep`` package.
+"""Makes a rank's working directory by unpacking the code bundle in the job's folder.
 
 The directory appears completely or not at all: we unpack beside it, then rename. Other nodes and
 later attempts reuse it, with everything that the script has written there.
@@ -44,9 +43,9 @@ def job_home(storage_url: str, job_id: str) -> Path:
 def prepare_working_dir(
     storage_url: str, job_id: str, bundle_url: str | None, outputs: Iterable[str] = ()
 ) -> Path:
-    """Create or find the working directory.
+    """Create or find the working directory, and check that it does not hide ``keepstep``.
 
-    ``outputs``: their paths. Raises CannotPrepare, UnusableJob.
+    ``outputs``: the paths of the job's outputs. Raises CannotPrepare, UnusableJob.
     """
     home = job_home(storage_url, job_id)
     work = home / "work"
@@ -54,9 +53,9 @@ def prepare_working_dir(
         if local_path(storage_url) is None:
             make_private(home.parent)
         _make_home(home, storage_url)
-        planted = explain_planted(home)
-        if planted:
-            raise UnusableJob(f"{planted}; choose another storage")
+        ownership_problem = explain_planted(home)
+        if ownership_problem:
+            raise UnusableJob(f"{ownership_problem}; choose another storage")
         folder = LocalFolder(home)
         if folder.stat("work") is None:
             _unpack_work(folder, bundle_url, outputs)
@@ -74,21 +73,22 @@ def prepare_working_dir(
 
 
 def _unpack_work(home: LocalFolder, bundle_url: str | None, outputs: Iterable[str]) -> None:
-    name = f".work.{uuid.uuid4().hex}"
-    new = home.child(name)
+    """Unpack the code under a temporary name, then rename it to ``work``."""
+    temporary_name = f".work.{uuid.uuid4().hex}"
+    unpacked = home.child(temporary_name)
     with home.entered() as handle:
-        os.mkdir(name, dir_fd=handle)
+        os.mkdir(temporary_name, dir_fd=handle)
     try:
-        with new.entered() as handle:
+        with unpacked.entered() as handle:
             unpack_bundle(bundle_url, descriptor_path(handle))
-        _clear_outputs(new, outputs)
-        home.open(UNPACKED, "ab").close()
-        home.rename(name, "work")
+        _clear_outputs(unpacked, outputs)
+        home.open(UNPACKED, "ab").close()  # its time tells the code from what the job writes
+        home.rename(temporary_name, "work")
     except OSError:
         if home.stat("work") is None:  # another node may have been faster
             raise
     finally:
-        new.remove_all()
+        unpacked.remove_all()
 
 
 def _make_home(home: Path, storage_url: str) -> None:
@@ -101,8 +101,12 @@ def _make_home(home: Path, storage_url: str) -> None:
 
 
 def _clear_outputs(code: LocalFolder, outputs: Iterable[str]) -> None:
-    """Make sure that no file of the code can pass for a result."""
-    for path in [path for top in outputs for path, _ in walk_files(code, top)]:
+    """Make sure that no file of the code can pass for a result.
+
+    Remove placeholders at the outputs' paths. Raises UnusableJob for any other file there.
+    """
+    paths = [path for top in outputs for path, _ in walk_files(code, top)]
+    for path in paths:
         if os.path.basename(path) not in PLACEHOLDERS:
             raise UnusableJob(
                 f"outputs: the job's code already has {path}, which would pass for a result; "

@@ -23,8 +23,8 @@ from keepstep.state.tree import StateError
 
 SILENCE_S = 30.0  # the other end counts as gone after this long without a byte
 LARGEST_MESSAGE = 1 << 24
-_LENGTHS = struct.Struct("<HI")  # of the name and the body
-_REFUSAL = "!"
+_LENGTHS = struct.Struct("<HI")  # of the class name and the body, which follow
+_REFUSAL = "!"  # in place of a class name; the body says why
 
 T = TypeVar("T")
 
@@ -64,7 +64,7 @@ class PeerChannel:
 
     def send(self, message: Any) -> None:
         """Send a dataclass."""
-        self._send(type(message).__name__, _adapter(type(message)).dump_json(message))
+        self._send(type(message).__name__, _get_type_adapter(type(message)).dump_json(message))
 
     def refuse(self, why: str) -> None:
         """Make the other end's ``receive`` raise StateError."""
@@ -78,17 +78,18 @@ class PeerChannel:
 
         Raises StateError if the other end refused.
         """
-        name_length, length = _LENGTHS.unpack(self.receive_bytes(_LENGTHS.size))
-        if length > LARGEST_MESSAGE:
+        name_length, body_length = _LENGTHS.unpack(self.receive_bytes(_LENGTHS.size))
+        if body_length > LARGEST_MESSAGE:
             raise ConnectionError(
-                f"a message has {length} bytes, but the limit is {LARGEST_MESSAGE}"
+                f"a message has {body_length} bytes, but the limit is {LARGEST_MESSAGE}"
             )
         name = self.receive_bytes(name_length).decode(errors="replace")
-        body = self.receive_bytes(length)
+        body = self.receive_bytes(body_length)
         if name == _REFUSAL:
             raise StateError(body.decode(errors="replace"))
+        kind_by_name = {kind.__name__: kind for kind in kinds}
         with contextlib.suppress(KeyError, ValidationError):
-            message: T = _adapter({kind.__name__: kind for kind in kinds}[name]).validate_json(body)
+            message: T = _get_type_adapter(kind_by_name[name]).validate_json(body)
             return message
         raise ConnectionError(f"the message {name[:40]!r} is unexpected or invalid")
 
@@ -113,7 +114,7 @@ class PeerChannel:
         """
         with _as_connection_error():
             while True:
-                with contextlib.suppress(BlockingIOError):
+                with contextlib.suppress(BlockingIOError):  # the socket's timeout has expired
                     return not self._socket.recv(1)
 
     def receive_bytes(self, size: int) -> bytes:
@@ -143,4 +144,4 @@ def _as_connection_error() -> Iterator[None]:
         raise ConnectionError(str(error)) from error
 
 
-_adapter: Callable[[Any], TypeAdapter[Any]] = cache(TypeAdapter)
+_get_type_adapter: Callable[[Any], TypeAdapter[Any]] = cache(TypeAdapter)

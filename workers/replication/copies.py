@@ -41,7 +41,7 @@ def list_copies(shm: Path) -> tuple[SnapshotCopy, ...]:
         header = read_header(path)
         if not header or not header.valid or header.state not in (COMPLETE, OWN_ONLY):
             continue
-        if path == copy_path(shm, header.rank, header.step):
+        if path == copy_path(shm, header.rank, header.step):  # its header agrees with its name
             copies.append(
                 SnapshotCopy(header.rank, header.step, header.complete, header.world_size)
             )
@@ -49,10 +49,10 @@ def list_copies(shm: Path) -> tuple[SnapshotCopy, ...]:
 
 
 def store_local_state(shm: Path, header: SlotHeader, data: bytes) -> None:
-    """Store the own arrays and description of another node's rank, unless they are damaged or there
-    is a copy.
+    """Store the own part of another node's rank as a copy. Raises OSError.
 
-    Raises OSError.
+    ``data`` is the image of its arrays, followed by their description. Nothing is written if it is
+    damaged, or if that copy exists already.
     """
     path = copy_path(shm, header.rank, header.step)
     view = memoryview(data)
@@ -64,16 +64,18 @@ def store_local_state(shm: Path, header: SlotHeader, data: bytes) -> None:
         for section, content in zip(header.own_sections(), (part.image, part.text), strict=True):
             file.seek(section.start)
             file.write(content)
+        # The header comes last, so that half of a copy is never valid.
         file.seek(0)
         file.write(replace(header, state=OWN_ONLY).pack())
 
 
 def convert_slots_to_copies(shm: Path, ranks: Collection[int], world_size: int) -> None:
-    """Turn the snapshots of other ranks, or of another number of ranks, into copies.
+    """After a change of nodes, turn the slots that no longer belong to ``ranks`` into copies.
 
-    Call it while no rank runs.
+    Those are the slots of other ranks, and those from another ``world_size``. Incomplete slots of
+    other ranks are removed. Call it while no rank runs.
     """
-    for name in _names(shm):
+    for name in _list_names(shm):
         match = _FILE.fullmatch(name)
         if not match:
             continue
@@ -92,24 +94,31 @@ def convert_slots_to_copies(shm: Path, ranks: Collection[int], world_size: int) 
 def prune_copies(shm: Path, ranks: Collection[int], world_size: int, step: int) -> None:
     """Remove the copies that are of no use once all ranks can restore ``step``.
 
-    These are the newer ones, and older ones that only fill the memory.
+    That is all but the KEPT_STEPS newest up to ``step``. Of those that ``convert_slots_to_copies``
+    has set aside, only ``step`` itself may stay.
     """
     up_to_step = {copy.step for copy in list_copies(shm) if copy.step <= step}
     reassigned = _list_reassigned_steps(shm, ranks, world_size) - {step}
     useful = up_to_step - reassigned
-    _drop(shm, _steps(shm) - set(sorted(useful)[-KEPT_STEPS:]))
+    kept = set(sorted(useful)[-KEPT_STEPS:])
+    _remove_steps(shm, _list_folder_steps(shm) - kept)
 
 
 def drop_newer_copies(shm: Path, step: int) -> None:
-    _drop(shm, {other for other in _steps(shm) if other > step})
+    _remove_steps(shm, {other for other in _list_folder_steps(shm) if other > step})
 
 
 def drop_reassigned_copies(shm: Path, ranks: Collection[int], world_size: int) -> None:
-    """Remove the snapshots that were set aside. Call it once the ranks have taken newer ones."""
-    _drop(shm, _list_reassigned_steps(shm, ranks, world_size))
+    """Remove the copies from before a change of nodes, once the ranks have newer snapshots."""
+    _remove_steps(shm, _list_reassigned_steps(shm, ranks, world_size))
 
 
 def _list_reassigned_steps(shm: Path, ranks: Collection[int], world_size: int) -> set[int]:
+    """Return the steps of the copies from before a change of nodes.
+
+    These are from another ``world_size``, or are whole snapshots of ranks that now run elsewhere.
+    An ordinary copy of a neighbor's rank has only its own part.
+    """
     return {
         copy.step
         for copy in list_copies(shm)
@@ -117,16 +126,18 @@ def _list_reassigned_steps(shm: Path, ranks: Collection[int], world_size: int) -
     }
 
 
-def _steps(shm: Path) -> set[int]:
-    return {int(folder[1]) for name in _names(shm) if (folder := _FOLDER.fullmatch(name))}
+def _list_folder_steps(shm: Path) -> set[int]:
+    """Return the steps that have a folder of copies, whether these are valid or not."""
+    matches = map(_FOLDER.fullmatch, _list_names(shm))
+    return {int(match[1]) for match in matches if match}
 
 
-def _drop(shm: Path, steps: set[int]) -> None:
+def _remove_steps(shm: Path, steps: set[int]) -> None:
     for step in steps:
         shutil.rmtree(NodeFiles(shm).copies(step), ignore_errors=True)
 
 
-def _names(folder: Path) -> list[str]:
+def _list_names(folder: Path) -> list[str]:
     with contextlib.suppress(FileNotFoundError):
         return os.listdir(folder)
     return []

@@ -58,23 +58,29 @@ class SnapshotOverwrittenError(StateError):
 
 
 def choose_pause(sent_s: float, step_s: float) -> float:
-    """Return the seconds of rest after a transfer that took ``sent_s``.
+    """Return the seconds to rest after a transfer that took ``sent_s``, with steps of ``step_s``.
 
-    Within two steps, it makes no rank skip a snapshot.
+    Long steps are all copied, as long as a transfer fits into two of them. Beyond that, ranks skip
+    snapshots, and the rest limits this to SKIPPING_SHARE of the time. With short steps, the rest
+    limits the sending to SHARE of the time.
     """
     if step_s >= LONG_STEP_S:
-        return max(0.0, sent_s - 2 * step_s) * (1 / SKIPPING_SHARE - 1)
+        skipping_s = max(0.0, sent_s - 2 * step_s)
+        return skipping_s * (1 / SKIPPING_SHARE - 1)
     return max(2 * LONG_STEP_S, sent_s * (1 / SHARE - 1))
 
 
 @dataclass(frozen=True)
 class _OutgoingSnapshot:
+    """A snapshot that is being sent: its file descriptor, and its header when it was opened."""
+
     file: int
     header: SlotHeader
 
     def require_unchanged(self) -> None:
-        now = parse_header(os.pread(self.file, PACKED_HEADER, 0))
-        if now is None or not now.complete or now.sequence != self.header.sequence:
+        """Raise SnapshotOverwrittenError if the rank has begun to reuse the slot."""
+        current = parse_header(os.pread(self.file, PACKED_HEADER, 0))
+        if current is None or not current.complete or current.sequence != self.header.sequence:
             raise SnapshotOverwrittenError(OVERTAKEN)
 
 
@@ -89,23 +95,23 @@ class CopySender:
     def __init__(
         self,
         shm: Path,
-        seat: RoundPosition,
+        position: RoundPosition,
         holder: PeerAddress,
         rounds: Callable[[], RoundRunner | None],
         progress: Callable[[], int],
         overtaken: Callable[[], object],
     ) -> None:
         self._shm = shm
-        self._seat = seat
+        self._position = position
         self._holder = holder
-        self._rounds = rounds
-        self._progress = progress
+        self._get_rounds = rounds
+        self._get_finished_step = progress
         self.step = 0
         self.step_s = 0.0
         self.problem: str | None = None
-        self._overtaken = overtaken
+        self._on_overtaken = overtaken
         self._failures = 0
-        self._durations = deque([0.0], maxlen=3)  # of the newest transfers
+        self._durations_s = deque([0.0], maxlen=3)  # of the newest transfers
         self._awaits_sketches = False  # of the step after ``step``
         self._ended = threading.Event()
         self._channel: PeerChannel | None = None
@@ -118,60 +124,70 @@ class CopySender:
             channel.interrupt()
 
     def _run(self) -> None:
+        """Send each new step when the pause allows it, until the sender is ended or gives up.
+
+        In between, send the sketches that were not ready when their step was sent.
+        """
         due_at = 0.0
         while self.problem is None and not self._ended.wait(self._choose_sleep(due_at)):
-            begun = time.monotonic()
+            started_at = time.monotonic()
             try:
-                if begun >= due_at and self._find_newest() > self.step:
+                if started_at >= due_at and self._find_step_to_send() > self.step:
                     self._send_newest()
                     self._failures = 0
-                    due_at = time.monotonic() + self._note_duration(begun)
-                elif self._awaits_sketches and self._progress() > self.step:
+                    due_at = time.monotonic() + self._choose_pause_after(started_at)
+                elif self._awaits_sketches and self._get_finished_step() > self.step:
                     self._send_late_sketches()
             except Exception as error:  # the job can write anything into its slots
                 self._count_failure(error)
-                due_at = time.monotonic() + max(LONG_STEP_S, self._note_duration(begun))
+                due_at = time.monotonic() + max(LONG_STEP_S, self._choose_pause_after(started_at))
 
-    def _note_duration(self, begun: float) -> float:
-        """Return the next pause.
+    def _choose_pause_after(self, started_at: float) -> float:
+        """Note the duration of a transfer that has just ended, and return the seconds to rest.
 
-        The fastest of three transfers decides, because a holder needs new pages for its first two.
+        The fastest of the last three decides, because a holder needs new pages for its first two.
         """
-        self._durations.append(time.monotonic() - begun)
-        return choose_pause(min(self._durations), self.step_s)
+        self._durations_s.append(time.monotonic() - started_at)
+        return choose_pause(min(self._durations_s), self.step_s)
 
     def _choose_sleep(self, due_at: float) -> float:
-        """Small snapshots ring no bell, so we look a few times in each step."""
-        look_s = min(1.0, max(0.1, self.step_s / 16))
-        return look_s if self._awaits_sketches else max(look_s, due_at - time.monotonic())
+        """Return the seconds until the next poll. The next transfer may start at ``due_at``.
+
+        Nothing signals a small snapshot, so we poll several times in each step.
+        """
+        poll_s = min(1.0, max(0.1, self.step_s / 16))
+        return poll_s if self._awaits_sketches else max(poll_s, due_at - time.monotonic())
 
     def _count_failure(self, error: Exception) -> None:
+        """Count a failed transfer. Ask for rounds if ranks keep overwriting; give up at TRIES."""
         self._failures += 1
         if isinstance(error, SnapshotOverwrittenError) and self._failures > 1:
-            self._overtaken()
+            self._on_overtaken()
         if self._failures >= TRIES:
             self.problem = str(error) or type(error).__name__
 
-    def _find_newest(self) -> int:
+    def _find_step_to_send(self) -> int:
         """Return the newest step that all ranks have, or 0.
 
-        A restart has the network and the cores to itself.
+        It is 0 until the ranks have finished a step that is neither sent nor the restored one. So a
+        restart has the network and the cores to itself.
         """
-        if self._progress() <= max(self._seat.restored, self.step):
+        if self._get_finished_step() <= max(self._position.restored, self.step):
             return 0
         steps_of_ranks = [
             {header.step for *_, header in iter_headers(self._shm, [rank]) if header.complete}
-            for rank in self._seat.ranks
+            for rank in self._position.ranks
         ]
-        common = set.intersection(*steps_of_ranks)
-        rounds = self._rounds()
-        call = rounds.call if rounds else None
-        if call:
-            common &= {call.verdict.agreed}
-        return max(common, default=0)
+        common_steps = set.intersection(*steps_of_ranks)
+        rounds = self._get_rounds()
+        request = rounds.call if rounds else None
+        if request:  # in rounds, only the agreed step is safe from being overwritten
+            common_steps &= {request.verdict.agreed}
+        return max(common_steps, default=0)
 
     @contextlib.contextmanager
     def _connect(self) -> Iterator[PeerChannel]:
+        """Yield a new connection to the holder, which ``end`` can interrupt."""
         with contextlib.closing(PeerChannel.open(self._holder, SILENCE_S)) as channel:
             self._channel = channel
             if self._ended.is_set():
@@ -179,22 +195,27 @@ class CopySender:
             yield channel
 
     def _send_newest(self) -> None:
+        """Offer the newest step to the holder, and serve its reads until it confirms."""
         # Connect first, so that a frozen holder delays no round.
         with self._connect() as channel, contextlib.ExitStack() as stack:
-            rounds = self._rounds()
-            held = stack.enter_context(rounds.holding()) if rounds else 0
-            step = held or self._find_newest()
-            snapshots = [self._open(stack, step, rank) for rank in self._seat.ranks]
-            if not held and sum(snapshot.header.end for snapshot in snapshots) <= ASIDE_BYTES:
+            rounds = self._get_rounds()
+            held_step = stack.enter_context(rounds.holding()) if rounds else 0
+            step = held_step or self._find_step_to_send()
+            snapshots = [self._open_snapshot(stack, step, rank) for rank in self._position.ranks]
+            total_bytes = sum(snapshot.header.end for snapshot in snapshots)
+            if not held_step and total_bytes <= ASIDE_BYTES:
                 snapshots = [_copy_aside(stack, snapshot) for snapshot in snapshots]
             has_sketches = self._send_sketches(channel, step)
             headers = tuple(snapshot.header for snapshot in snapshots)
-            channel.send(CopyOffer(self._seat.generation, self._seat.restored, headers))
+            channel.send(CopyOffer(self._position.generation, self._position.restored, headers))
             self.step = _answer_reads(channel, snapshots, is_first=not self.step).step
             self._awaits_sketches = not has_sketches
 
-    def _open(self, stack: contextlib.ExitStack, step: int, rank: int) -> _OutgoingSnapshot:
-        address = SectionAddress(step, self._seat.world_size, rank, SectionKind.SHARED)
+    def _open_snapshot(
+        self, stack: contextlib.ExitStack, step: int, rank: int
+    ) -> _OutgoingSnapshot:
+        """Open the complete snapshot of a rank until ``stack`` closes."""
+        address = SectionAddress(step, self._position.world_size, rank, SectionKind.SHARED)
         try:
             file, header = stack.enter_context(MemorySource(self._shm).opened(address))
             return _OutgoingSnapshot(file, header)
@@ -207,28 +228,31 @@ class CopySender:
             self._send_sketches(channel, self.step)
 
     def _send_sketches(self, channel: PeerChannel, step: int) -> bool:
-        """Send those that begin or end at ``step``.
+        """Send what a resume from the copy needs for its verification: each rank's sketches.
 
-        Return whether each rank had one that begins there.
+        A sketch summarizes the step after a snapshot. It sends those that begin or end at ``step``,
+        and returns whether each rank had one that begins there.
         """
         is_complete = True
-        for rank in self._seat.ranks:
+        for rank in self._position.ranks:
             sketches = read_sketches(self._shm, rank)
-            stages = b""
+            stages_file = b""
             with contextlib.suppress(OSError):
-                stages = read_rank_file(NodeFiles(self._shm).stages(rank))
+                stages_file = read_rank_file(NodeFiles(self._shm).stages(rank))
             packed = [
                 sketch.pack()
-                for base, sketch in sketches.items()
-                if step in (base, sketch.header.step)
+                for base_step, sketch in sketches.items()
+                if step in (base_step, sketch.header.step)
             ]
-            channel.send(SketchTransfer(rank, len(stages), tuple(map(len, packed))))
-            channel.send_bytes(b"".join((stages, *packed)))
-            is_complete &= step in sketches
+            channel.send(SketchTransfer(rank, len(stages_file), tuple(map(len, packed))))
+            channel.send_bytes(b"".join((stages_file, *packed)))
+            if step not in sketches:
+                is_complete = False
         return is_complete
 
 
 def _copy_aside(stack: contextlib.ExitStack, snapshot: _OutgoingSnapshot) -> _OutgoingSnapshot:
+    """Return a private copy of a snapshot in memory, which its rank cannot overwrite."""
     file = stack.enter_context(closing_fd(os.memfd_create("keepstep-copy")))
     os.sendfile(file, snapshot.file, 0, snapshot.header.end)
     snapshot.require_unchanged()
@@ -238,41 +262,44 @@ def _copy_aside(stack: contextlib.ExitStack, snapshot: _OutgoingSnapshot) -> _Ou
 def _answer_reads(
     channel: PeerChannel, snapshots: Sequence[_OutgoingSnapshot], is_first: bool
 ) -> CopyAck:
-    """Send the ranges that the holder asks for, until it confirms the step.
+    """Send the ranges that the holder asks for, and return its confirmation of the step.
 
-    Gives up early on a first transfer that cannot finish in time, because ranks skip snapshots.
-    Raises StateError, OSError.
+    Ranks may skip snapshots meanwhile. So it gives up early on the first transfer (``is_first``) if
+    that cannot finish in time. Raises StateError, OSError.
     """
-    total = sum(snapshot.header.end for snapshot in snapshots)
-    limit_s = min(LONGEST_S, SILENCE_S + total / SLOWEST_BYTES_PER_S)
-    begun = time.monotonic()
-    sent = 0
+    total_bytes = sum(snapshot.header.end for snapshot in snapshots)
+    limit_s = min(LONGEST_S, SILENCE_S + total_bytes / SLOWEST_BYTES_PER_S)
+    started_at = time.monotonic()
+    sent_bytes = 0
     while isinstance(request := _receive_request(channel, snapshots), ReadRange):
         snapshot = snapshots[request.address.rank]
         extents = list_extents(snapshot.header, request.address.part, request.start, request.size)
         for start, size in extents:
-            for at in range(start, start + size, PIECE_BYTES):
+            for offset in range(start, start + size, PIECE_BYTES):
                 snapshot.require_unchanged()
-                spent_s = time.monotonic() - begun
-                if spent_s > limit_s or (is_first and spent_s > LAG_S + limit_s * sent / total):
+                spent_s = time.monotonic() - started_at
+                is_behind_pace = is_first and spent_s > LAG_S + limit_s * sent_bytes / total_bytes
+                if spent_s > limit_s or is_behind_pace:
                     raise StateError(
                         f"sending one step takes more than {limit_s:.0f} s. "
                         "Check the network between the nodes"
                     )
-                count = min(PIECE_BYTES, start + size - at)
-                channel.send_file(snapshot.file, at, count)
-                sent += count
+                piece_bytes = min(PIECE_BYTES, start + size - offset)
+                channel.send_file(snapshot.file, offset, piece_bytes)
+                sent_bytes += piece_bytes
     return request
 
 
 def _receive_request(
     channel: PeerChannel, snapshots: Sequence[_OutgoingSnapshot]
 ) -> ReadRange | CopyAck:
+    """Return the holder's next message. Raises StateError if it refuses the transfer."""
     kinds: tuple[type[Any], ...] = (ReadRange, CopyAck)
     try:
         request: ReadRange | CopyAck = channel.receive(*kinds)
     except StateError:
-        for snapshot in snapshots:  # the usual reason for a wrong checksum
+        # If a rank has overwritten its snapshot, raise that: it is why checksums usually fail.
+        for snapshot in snapshots:
             snapshot.require_unchanged()
         raise
     return request

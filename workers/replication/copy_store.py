@@ -106,15 +106,15 @@ class CopyStore:
         self._files = NodeFiles(shm)
         self._make_folder = make_folder
         self._changed = changed
-        self._step_bytes = step_bytes
-        self._writing = threading.Lock()
+        self._max_step_bytes = step_bytes
+        self._write_lock = threading.Lock()
         self._channel: PeerChannel | None = None  # of the newest offer
         self._is_sealed = False
         self.shortage: str | None = None
 
     def serve(self, port: PeerServer) -> None:
         port.handle(CopyOffer, self._answer_offer)
-        port.handle(SketchTransfer, self._keep_sketches)
+        port.handle(SketchTransfer, self._receive_sketches)
 
     def list_steps(self) -> list[int]:
         """Return the steps of which it has all ranks, oldest first."""
@@ -124,105 +124,122 @@ class CopyStore:
         return [step for (step, world_size), count in counts.items() if count == world_size]
 
     def seal(self) -> None:
-        """Take no more offers, and keep the whole steps.
+        """Accept no more offers, so that the complete steps can be handed over. It blocks.
 
-        The older one goes if the job could not restore beside it. It blocks.
+        The older step is removed if the job would lack the memory to restore beside it.
         """
         self._is_sealed = True
-        with self._taking_over(None), contextlib.suppress(OSError):
+        with self._interrupt_and_get_lock(channel=None), contextlib.suppress(OSError):
             shutil.rmtree(self._files.arriving_copy(), ignore_errors=True)
             if free_bytes(self._shm) < self._count_bytes() * MARGIN:
                 self._keep_only(self.list_steps()[-1:])
 
     def give_way(self, why: str) -> None:
-        """Free all but the newest step, which may be the last good state.
+        """Free memory for others: accept no more steps, and keep only the newest. It blocks.
 
-        Only the coordinator knows that. It blocks.
+        That one may be the job's last good state, which only the coordinator knows.
         """
         self.shortage = why
-        with self._taking_over(None):
+        with self._interrupt_and_get_lock(channel=None):
             if not self._is_sealed:
                 self._keep_only(self.list_steps()[-1:])
         self._changed()
 
-    def _taking_over(self, channel: PeerChannel | None) -> threading.Lock:
-        """Interrupt the transfer in progress, and return the lock that it holds."""
-        before = self._channel
+    def _interrupt_and_get_lock(self, channel: PeerChannel | None) -> threading.Lock:
+        """Interrupt the transfer in progress, and return the lock that it will soon release.
+
+        ``channel`` is that of the next transfer, if one follows.
+        """
+        previous = self._channel
         self._channel = channel
-        if before is not None and before is not channel:
-            before.interrupt()
-        return self._writing
+        if previous is not None and previous is not channel:
+            previous.interrupt()
+        return self._write_lock
 
     def _answer_offer(self, offer: CopyOffer, channel: PeerChannel) -> None:
-        with self._taking_over(channel):
+        with self._interrupt_and_get_lock(channel):
             if self._is_sealed:
                 raise StateError("the holder is handing its copy over")
             try:
-                step = self._take(offer, channel)
+                step = self._receive_step(offer, channel)
             except OSError as error:
                 raise StateError(str(error)) from error
         channel.send(CopyAck(step))
 
-    def _take(self, offer: CopyOffer, channel: PeerChannel) -> int:
-        """Return the newest step that it has afterward."""
+    def _receive_step(self, offer: CopyOffer, channel: PeerChannel) -> int:
+        """Fetch the offered snapshots, unless the store has that step or a newer one.
+
+        Returns the newest step that it has afterward.
+        """
         self._make_folder()
         step = offer.headers[0].step
-        arriving = self._files.arriving_copy()
-        kept = [held for held in self.list_steps() if not self._is_discarded(held, offer)][-1:]
-        self._require_capacity(offer, kept)
-        if kept and kept[0] >= step:
-            return kept[0]
-        self._recycle(kept)
+        world_size = len(offer.headers)
+        arriving_folder = self._files.arriving_copy()
+        valid_steps = [each for each in self.list_steps() if not self._is_discarded(each, offer)]
+        kept_steps = valid_steps[-1:]  # only the newest stays while the next one arrives
+        self._require_capacity(offer, kept_steps)
+        if kept_steps and kept_steps[0] >= step:
+            return kept_steps[0]
+        self._recycle_folder(kept_steps)
         self._shrink_files(offer)
         fetcher = SnapshotFetcher(self._shm)
         sources = [_OfferSource(offer, channel)]
-        for rank in range(len(offer.headers)):
-            fetcher.overwrite(
-                slot_path(arriving, rank, 0),
-                FetchRequest(step, len(offer.headers), rank, sources, sources),
-            )
-        arriving.rename(self._files.copies(step))
-        if not kept:
+        for rank in range(world_size):
+            request = FetchRequest(step, world_size, rank, own=sources, shared=sources)
+            fetcher.overwrite(slot_path(arriving_folder, rank, 0), request)
+        arriving_folder.rename(self._files.copies(step))
+        if not kept_steps:  # the first usable step is urgent news
             self._changed()
         return step
 
     def _is_discarded(self, step: int, offer: CopyOffer) -> bool:
+        """Return whether the copy of ``step`` is gone, or the job has since gone back before it."""
         header = read_header(copy_path(self._shm, 0, step))
         return header is None or (header.generation < offer.generation and step > offer.restored)
 
-    def _require_capacity(self, offer: CopyOffer, kept: list[int]) -> None:
-        """Count both steps before the first is written.
+    def _require_capacity(self, offer: CopyOffer, kept_steps: list[int]) -> None:
+        """Raise StateError unless two steps of the offered size fit into memory.
 
-        ``kept`` stays in any case, because the sender may die right now.
+        It then frees all but ``kept_steps``. Those stay in any case, because the sender may die
+        right now.
         """
-        size = sum(header.end for header in offer.headers)
-        more = 2 * size - self._count_bytes()
-        if size > self._step_bytes:
+        step_bytes = sum(header.end for header in offer.headers)
+        missing_bytes = 2 * step_bytes - self._count_bytes()
+        if step_bytes > self._max_step_bytes:
             self.shortage = (
-                f"one step takes {size / 2**20:,.0f} MiB, more than the job's memory. "
+                f"one step takes {step_bytes / 2**20:,.0f} MiB, more than the job's memory. "
                 "Raise resources.memory_gb"
             )
-        if self.shortage is None and more > 0 and more * MARGIN > free_bytes(self._shm):
-            self.shortage = f"it has no room for {more / 2**20:,.0f} MiB more in shared memory"
+        if (
+            self.shortage is None
+            and missing_bytes > 0
+            and missing_bytes * MARGIN > free_bytes(self._shm)
+        ):
+            self.shortage = (
+                f"it has no room for {missing_bytes / 2**20:,.0f} MiB more in shared memory"
+            )
         if self.shortage is not None:
-            self._keep_only(kept)
+            self._keep_only(kept_steps)
             self._changed()
             raise StateError(self.shortage)
 
     def _count_bytes(self) -> int:
+        """Return the size of all copies, including those of an interrupted transfer."""
         return sum(
-            file.stat().st_size for folder in self._list_folders([]) for file in folder.iterdir()
+            file.stat().st_size
+            for folder in self._list_folders(except_steps=[])
+            for file in folder.iterdir()
         )
 
     def _list_folders(self, except_steps: list[int]) -> list[Path]:
-        """The folder of an interrupted transfer is among them."""
+        """Return the folders of all other steps, including that of an interrupted transfer."""
         folders = set(self._shm.glob(self._files.copies("*").name))
         excepted = {self._files.copies(step) for step in except_steps}
         return sorted(folders - excepted)
 
-    def _recycle(self, kept: list[int]) -> None:
-        """Give one of the other folders to the arriving step, and remove the rest."""
-        folders = self._list_folders(kept)
+    def _recycle_folder(self, kept_steps: list[int]) -> None:
+        """Reuse one folder outside ``kept_steps`` for the arriving step, and remove the others."""
+        folders = self._list_folders(kept_steps)
         for folder in folders[1:]:
             shutil.rmtree(folder)
         if folders:
@@ -242,21 +259,24 @@ class CopyStore:
         for folder in self._list_folders(steps):
             shutil.rmtree(folder, ignore_errors=True)
 
-    def _keep_sketches(self, message: SketchTransfer, channel: PeerChannel) -> None:
+    def _receive_sketches(self, message: SketchTransfer, channel: PeerChannel) -> None:
+        """Receive a rank's sketches and its file about stages, and keep the newest sketches."""
         sizes = (message.stages_size, *message.sizes)
         are_too_many = len(message.sizes) > RANK_SLOTS
         if are_too_many or not all(0 <= size <= MAX_FILE_BYTES for size in sizes):
             raise ConnectionError("the sketches are too large")
-        stages, *packed = map(channel.receive_bytes, sizes)
-        new = {sketch.header.base_step: sketch for sketch in map(parse_sketch, packed) if sketch}
-        with self._writing, contextlib.suppress(OSError):  # the copy is valid without them
+        stages_file, *packed = map(channel.receive_bytes, sizes)
+        new_by_base_step = {
+            sketch.header.base_step: sketch for sketch in map(parse_sketch, packed) if sketch
+        }
+        with self._write_lock, contextlib.suppress(OSError):  # the copy is valid without them
             if self._is_sealed:
                 return
             self._make_folder()
-            write_atomically(self._files.stages(message.rank), stages)
-            sketches = (read_sketches(self._shm, message.rank) | new).values()
-            ordered = sorted(
+            write_atomically(self._files.stages(message.rank), stages_file)
+            sketches = (read_sketches(self._shm, message.rank) | new_by_base_step).values()
+            oldest_first = sorted(
                 sketches, key=lambda sketch: (sketch.header.generation, sketch.header.base_step)
             )
-            for slot, sketch in enumerate(ordered[-RANK_SLOTS:]):
+            for slot, sketch in enumerate(oldest_first[-RANK_SLOTS:]):
                 write_sketch(self._shm, message.rank, slot, sketch)

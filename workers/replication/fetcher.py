@@ -18,9 +18,8 @@ import os
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from itertools import groupby
 from pathlib import Path
 from typing import TypeVar
 
@@ -47,9 +46,10 @@ from workers.replication.sources import SectionAddress, SnapshotSource
 
 UNREACHABLE_S = 30.0  # how long we retry an unreachable source
 RETRY_S = 0.5
+STAT_BLOCK_BYTES = 512  # the unit of ``st_blocks``
 MAPPED_BYTES = 64 * BLOCK  # at a time
-# Of the blocks that ``overwrite`` keeps, so that damage to a frozen array does not last.
-RECHECKED = 1 / 16
+# ``overwrite`` verifies this share of the blocks that it keeps, so that damage does not last.
+RECHECKED_SHARE = 1 / 16
 
 T = TypeVar("T")
 
@@ -75,6 +75,7 @@ class FetchRequest:
         return SectionAddress(self.step, self.world_size, self.rank, part)
 
     def is_in(self, header: SlotHeader) -> bool:
+        """Return whether a file with this header has at least the own part of the snapshot."""
         identity = (header.step, header.world_size, header.rank)
         return (
             header.valid
@@ -92,10 +93,10 @@ class SnapshotFetcher:
 
     def __init__(self, shm: Path, wrote: Callable[[int], None] = lambda count: None) -> None:
         self._shm = shm
-        self._wrote = wrote
+        self._on_write = wrote
         self._cancelled = threading.Event()
         self._files: list[_CancellableFile] = []
-        self._sizes: dict[Path, int] = {}  # that the files will have
+        self._final_size_by_path: dict[Path, int] = {}
 
     def cancel(self) -> None:
         """Write nothing after this call.
@@ -104,18 +105,20 @@ class SnapshotFetcher:
         """
         self._cancelled.set()
         for file in self._files.copy():
-            with file.lock:
+            with file.lock:  # wait for a write that is in progress
                 pass
 
     def slot(self, wanted: FetchRequest, is_older: bool = False) -> bool:
-        """Complete the slot with the wanted step. If there is none, use the least valuable one.
+        """Complete the slot that has the wanted step, or else overwrite the least valuable one.
 
-        ``is_older``: another slot has the rank's newest state."""
-        known = {slot: header for _, slot, _, header in iter_headers(self._shm, [wanted.rank])}
-        slots = {0: NOTHING, 1: NOTHING} | known
+        ``is_older``: another slot has the rank's newest state, so this one must not look newer.
+        """
+        existing = {slot: header for _, slot, _, header in iter_headers(self._shm, [wanted.rank])}
+        headers = {0: NOTHING, 1: NOTHING} | existing  # the first two slots may be created
 
-        def worth(slot: int) -> tuple[bool, bool, bool, int]:
-            header = slots[slot]
+        def overwrite_order(slot: int) -> tuple[bool, bool, bool, int]:
+            """Sort first the wanted step, then incomplete slots, then newer steps, then by age."""
+            header = headers[slot]
             return (
                 not wanted.is_in(header),
                 header.complete,
@@ -125,93 +128,108 @@ class SnapshotFetcher:
 
         sequence = 0
         if not is_older:
-            sequences = [header.sequence for header in known.values() if header.valid]
+            sequences = [header.sequence for header in existing.values() if header.valid]
             sequence = max(sequences, default=0) + 1
-        path = slot_path(self._shm, wanted.rank, min(slots, key=worth))
-        return self._complete(path, wanted, sequence)
+        path = slot_path(self._shm, wanted.rank, min(headers, key=overwrite_order))
+        return self._complete_file(path, wanted, sequence)
 
     def copy(self, wanted: FetchRequest) -> bool:
-        return self._complete(copy_path(self._shm, wanted.rank, wanted.step), wanted, 0)
+        """Complete the snapshot as a copy, which lies outside the slots of this node's ranks."""
+        path = copy_path(self._shm, wanted.rank, wanted.step)
+        return self._complete_file(path, wanted, sequence=0)
 
     def overwrite(self, path: Path, wanted: FetchRequest) -> None:
-        """Turn a verified copy of any step, if there is one, into the wanted snapshot.
+        """Write the wanted snapshot to ``path``, which may hold a verified copy of another step.
 
-        Blocks with the same checksum stay.
+        Blocks whose checksum has not changed stay, and are not fetched.
         """
-        before = read_header(path) or NOTHING
+        previous_header = read_header(path) or NOTHING
         header = self._fetch_header(wanted, sequence=0)
-        file = _CancellableFile(self._cancelled, self._wrote)
+        file = _CancellableFile(self._cancelled, self._on_write)
         self._files.append(file)
         with file.opened(path, header):
-            own = _PartInFile(file, header, wanted.address(SectionKind.OWN))
-            shared = _PartInFile(file, header, wanted.address(SectionKind.SHARED))
-            own.inherit(before)
-            shared.inherit(before)
-            self._fill(own, wanted.own)
-            self._fill(shared, wanted.shared or ())
+            own_part = _PartInFile(file, header, wanted.address(SectionKind.OWN))
+            shared_part = _PartInFile(file, header, wanted.address(SectionKind.SHARED))
+            own_part.inherit(previous_header)
+            shared_part.inherit(previous_header)
+            self._complete_part(own_part, wanted.own)
+            self._complete_part(shared_part, wanted.shared or ())
             file.write(replace(header, state=COMPLETE).pack(), 0)
 
     def _fetch_header(self, wanted: FetchRequest, sequence: int) -> SlotHeader:
+        """Get the snapshot's header from a source, and mark it as being written."""
         address = wanted.address(SectionKind.OWN)
-        header = self._from_any(wanted.own, address, lambda source: source.header(address))
+        header = self._try_sources(wanted.own, address, lambda source: source.header(address))
         if not wanted.is_in(header):
             raise StateError(f"the header of rank {wanted.rank} was damaged during the transfer")
         return replace(header, state=WRITING, pinned=False, sequence=sequence)
 
     def _make_room(self, path: Path, size: int) -> None:
-        """Reclaim the memory that this file and those of the other threads still need."""
-        self._sizes[path] = size
-        with contextlib.suppress(OSError):  # the write reports it
-            missing = (
-                end - (file.stat().st_blocks * 512 if file.exists() else 0)
-                for file, end in self._sizes.copy().items()
-            )
-            reclaim_memory(self._shm, MARGIN * sum(max(0, count) for count in missing))
+        """Reclaim the memory that this file and those of the other threads still need.
 
-    def _complete(self, path: Path, wanted: FetchRequest, sequence: int) -> bool:
+        ``size`` is the number of bytes that the file will have.
+        """
+        self._final_size_by_path[path] = size
+        with contextlib.suppress(OSError):  # the write reports a lack of memory
+            missing_bytes = 0
+            for file, final_size in self._final_size_by_path.copy().items():
+                allocated_bytes = file.stat().st_blocks * STAT_BLOCK_BYTES if file.exists() else 0
+                missing_bytes += max(0, final_size - allocated_bytes)
+            reclaim_memory(self._shm, MARGIN * missing_bytes)
+
+    def _complete_file(self, path: Path, wanted: FetchRequest, sequence: int) -> bool:
+        """Make the file hold the wanted snapshot, verified. Return whether that needed a source.
+
+        If it holds another snapshot, it is overwritten, and gets the number ``sequence``.
+        """
         header = read_header(path) or NOTHING
         if not wanted.is_in(header):
             header = self._fetch_header(wanted, sequence)
         if not header.complete:
             self._make_room(path, header.own_bytes if wanted.shared is None else header.end)
-        file = _CancellableFile(self._cancelled, self._wrote)
+        file = _CancellableFile(self._cancelled, self._on_write)
         self._files.append(file)
         with file.opened(path, header):
-            needed = self._fill(
+            fetched_own = self._complete_part(
                 _PartInFile(file, header, wanted.address(SectionKind.OWN)), wanted.own
             )
+            fetched_shared = False
             if wanted.shared is not None:
-                needed |= self._fill(
+                fetched_shared = self._complete_part(
                     _PartInFile(file, header, wanted.address(SectionKind.SHARED)), wanted.shared
                 )
-            if not header.complete:
+            if not header.complete:  # only this makes the file usable
                 state = OWN_ONLY if wanted.shared is None else COMPLETE
                 file.write(replace(header, state=state).pack(), 0)
-        return needed
+        return fetched_own or fetched_shared
 
-    def _fill(self, part: _PartInFile, sources: Sequence[SnapshotSource]) -> bool:
+    def _complete_part(self, part: _PartInFile, sources: Sequence[SnapshotSource]) -> bool:
+        """Verify a part, and fetch what is missing or damaged. Return whether any was fetched."""
         if part.verify() or part.take_empty():
             return False
-        self._from_any(sources, part.address, part.take)
+        self._try_sources(sources, part.address, part.take)
         return True
 
-    def _from_any(
+    def _try_sources(
         self,
         sources: Sequence[SnapshotSource],
         address: SectionAddress,
         take: Callable[[SnapshotSource], T],
     ) -> T:
-        """Return the result of the first source that succeeds.
+        """Call ``take`` with each source in turn, and return the first result.
 
-        Retries unreachable ones. Raises StateError with all reasons.
+        An unreachable source is retried for UNREACHABLE_S, and any other error rules it out. Raises
+        StateError with all reasons once none is left.
         """
-        problems: dict[int, str] = {}
-        failed_at: dict[int, float] = {}  # a large transfer may have run for minutes by then
+        problems: dict[int, str] = {}  # why a source is ruled out, by its number
+        # The limit counts from a source's first failure, since a transfer may run for minutes.
+        failed_at: dict[int, float] = {}
         while not self._cancelled.is_set():
             for number, source in enumerate(sources):
+                if number in problems:
+                    continue
                 try:
-                    if number not in problems:
-                        return take(source)
+                    return take(source)
                 except ConnectionError as error:
                     now = time.monotonic()
                     first_failed_at = failed_at.setdefault(number, time.monotonic())
@@ -235,52 +253,51 @@ class _CancellableFile:
     def __init__(self, cancelled: threading.Event, wrote: Callable[[int], None]) -> None:
         self.lock = threading.Lock()
         self._cancelled = cancelled
-        self._wrote = wrote
+        self._on_write = wrote
         self._fd = -1
 
     @contextlib.contextmanager
     def opened(self, path: Path, header: SlotHeader) -> Iterator[None]:
+        """Open or create the file for the snapshot with ``header``, until the block ends."""
         with self._unless_cancelled():
             path.parent.mkdir(mode=0o700, exist_ok=True)
             self._fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            if header.state == WRITING:
+            if header.state == WRITING:  # invalidate whatever the file held before
                 self.write(header.pack(), 0)
             elif header.complete and os.fstat(self._fd).st_size < header.end:
-                # A hole in a slot could give its rank SIGBUS.
+                # The file was truncated. Allocate all of it: a hole could give its rank SIGBUS.
                 with self._unless_cancelled():
                     os.posix_fallocate(self._fd, 0, header.end)
             yield
         finally:
             os.close(self._fd)
 
-    def read(self, target: memoryview, at: int) -> memoryview:
-        """Return as much of ``target`` as the file fills."""
+    def read(self, target: memoryview, offset: int) -> memoryview:
+        """Read from ``offset`` into ``target``, and return the part of it that was filled."""
         with self._unless_cancelled():
-            return target[: os.preadv(self._fd, [target], at)]
+            return target[: os.preadv(self._fd, [target], offset)]
 
     def map_blocks(self, start: int, size: int) -> Iterator[memoryview]:
-        """Yield the blocks of a range that has no holes, to be filled in place.
+        """Yield each block of a range as a writable mapping. The range must have no holes.
 
-        ``cancel`` does not wait for that.
+        ``cancel`` does not wait for writes through these mappings.
         """
-        for at in range(start, start + size, MAPPED_BYTES):
-            skipped = at % mmap.ALLOCATIONGRANULARITY
-            length = skipped + min(MAPPED_BYTES, start + size - at)
-            mapped = memoryview(
-                mmap.mmap(
-                    self._fd, length, mmap.MAP_SHARED | mmap.MAP_POPULATE, offset=at - skipped
-                )
-            )
-            yield from (mapped[first : first + BLOCK] for first in range(skipped, length, BLOCK))
+        for offset in range(start, start + size, MAPPED_BYTES):
+            padding = offset % mmap.ALLOCATIONGRANULARITY  # a mapping must begin at a page
+            length = padding + min(MAPPED_BYTES, start + size - offset)
+            flags = mmap.MAP_SHARED | mmap.MAP_POPULATE
+            mapped = memoryview(mmap.mmap(self._fd, length, flags, offset=offset - padding))
+            for block_start in range(padding, length, BLOCK):
+                yield mapped[block_start : block_start + BLOCK]
 
-    def write(self, data: bytes | memoryview, at: int) -> None:
+    def write(self, data: bytes | memoryview, offset: int) -> None:
         with self._unless_cancelled():
             while data:
-                count = os.pwrite(self._fd, data, at)
+                count = os.pwrite(self._fd, data, offset)
                 data = data[count:]
-                at += count
-                self._wrote(count)
+                offset += count
+                self._on_write(count)
 
     @contextlib.contextmanager
     def _unless_cancelled(self) -> Iterator[None]:
@@ -291,43 +308,51 @@ class _CancellableFile:
 
 
 class _PartInFile:
-    """One part of a file, and which of its bytes are still missing."""
+    """The own or the shared part of a snapshot in a file, and which of its bytes are missing.
+
+    A part is an image of arrays, and a description that begins with the checksums of the image's
+    blocks. A block is known by its offset in the image.
+    """
 
     def __init__(self, file: _CancellableFile, header: SlotHeader, address: SectionAddress) -> None:
         self._file = file
         self._header = header
         self.address = address
-        self._image, self._description = header.sections(address.part)
-        self._size = self._image.stop - self._image.start
-        self._is_new = not (
-            header.complete or (header.state == OWN_ONLY and address.part is SectionKind.OWN)
+        self._image_range, self._description_range = header.sections(address.part)
+        self._image_bytes = self._image_range.stop - self._image_range.start
+        has_own_part = header.state == OWN_ONLY and address.part is SectionKind.OWN
+        self._is_new = not (header.complete or has_own_part)  # the file never had this part
+        self._buffer = memoryview(bytearray(min(BLOCK, self._image_bytes)))
+        self._description_bytes = memoryview(
+            bytearray(self._description_range.stop - self._description_range.start)
         )
-        self._buffer = memoryview(bytearray(min(BLOCK, self._size)))
-        # It begins with the blocks' checksums.
-        self._text = memoryview(bytearray(self._description.stop - self._description.start))
-        self._described = False
-        self._missing = set(range(0, self._size, BLOCK))  # first bytes of blocks
-        self._inherited = b""  # the description of the image that the file had in this place
+        self._has_description = False
+        self._missing_blocks = set(range(0, self._image_bytes, BLOCK))
+        self._previous_description = b""  # of the image that the file had in this place
 
     def inherit(self, before: SlotHeader) -> None:
-        """Note the blocks of the file's previous snapshot. Call it before any part is written."""
+        """Keep the checksums of the file's previous snapshot, whose header was ``before``.
+
+        Blocks that have not changed can then stay, if the image is in the same place. Call it
+        before any part is written.
+        """
         image, description = before.sections(self.address.part)
-        if before.complete and image == self._image:
+        if before.complete and image == self._image_range:
             buffer = memoryview(bytearray(description.stop - description.start))
-            self._inherited = bytes(self._file.read(buffer, description.start))
+            self._previous_description = bytes(self._file.read(buffer, description.start))
 
     def verify(self) -> bool:
-        """Return whether the file has the whole part."""
-        return (
-            not self._is_new
-            and self._describe(self._file.read(self._text, self._description.start))
-            and not self._missing
-        )
+        """Check what the file has of the part, and return whether all of it is there and intact."""
+        if self._is_new:
+            return False
+        description = self._file.read(self._description_bytes, self._description_range.start)
+        return self._accept_description(description) and not self._missing_blocks
 
     def take_empty(self) -> bool:
-        """Write a shared part that has no content.
+        """If this is a shared part without content, write it and return True.
 
-        A rank that trains alone has no replica of it.
+        It needs no source, and may have none: a rank that trains alone has no replica on another
+        node.
         """
         image, text = empty_replicated_section()
         if (
@@ -335,72 +360,103 @@ class _PartInFile:
             or xxhash.xxh3_64_intdigest(text) != self._header.shared_xxh3
         ):
             return False
-        self._file.write(image, self._image.start)
-        self._file.write(text, self._description.start)
+        self._file.write(image, self._image_range.start)
+        self._file.write(text, self._description_range.start)
         return True
 
     def take(self, source: SnapshotSource) -> None:
-        """Take what is missing.
+        """Fetch the missing description and blocks from ``source``.
 
-        Raises StateError if something still is, and what the source raises.
+        Raises StateError if something is still missing afterward, and whatever the source raises.
         """
         part = self.address.part
-        if _outline(source.header(self.address), part) != _outline(self._header, part):
+        if _get_checksum_and_sizes(source.header(self.address), part) != _get_checksum_and_sizes(
+            self._header, part
+        ):
             raise StateError("it differs between the nodes")
-        if not self._described:
-            with source.read(self.address, self._size, len(self._text)) as fill:
-                fill(self._text)
-            if not self._describe(self._text):
+        if not self._has_description:
+            with source.read(self.address, self._image_bytes, len(self._description_bytes)) as fill:
+                fill(self._description_bytes)
+            if not self._accept_description(self._description_bytes):
                 raise StateError("the description from another node does not match its checksum")
-            self._file.write(self._text, self._description.start)
-        # Adjacent blocks have the same key, so each run of them takes one request.
-        runs = groupby(enumerate(sorted(self._missing)), lambda pair: pair[1] - pair[0] * BLOCK)
-        for _, run in runs:
-            self._take_blocks(source, [at for _, at in run])
-        if self._missing:
+            self._file.write(self._description_bytes, self._description_range.start)
+        for run in _group_adjacent_blocks(self._missing_blocks):  # one request for each
+            self._take_blocks(source, run)
+        if self._missing_blocks:
             raise StateError("the data from another node does not match its checksum")
 
-    def _take_blocks(self, source: SnapshotSource, starts: list[int]) -> None:
+    def _take_blocks(self, source: SnapshotSource, offsets: list[int]) -> None:
         """Fetch a run of adjacent blocks, and accept those that match their checksums.
 
-        An inherited image has its pages already, so it takes the bytes directly.
-        That saves a fifth of a transfer's CPU time.
+        If the file had an image in this place, its pages exist, and receive the bytes directly.
+        That saves a fifth of a transfer's CPU time. Otherwise each block passes through the buffer.
         """
-        size = min(starts[-1] + BLOCK, self._size) - starts[0]
-        in_place = None
-        if self._inherited:
-            in_place = self._file.map_blocks(self._image.start + starts[0], size)
-        with source.read(self.address, starts[0], size) as fill:
-            for at in starts:
-                block = next(in_place) if in_place else self._buffer[: self._size - at]
+        size = min(offsets[-1] + BLOCK, self._image_bytes) - offsets[0]
+        mapped_blocks = None
+        if self._previous_description:
+            mapped_blocks = self._file.map_blocks(self._image_range.start + offsets[0], size)
+        with source.read(self.address, offsets[0], size) as fill:
+            for offset in offsets:
+                block = (
+                    next(mapped_blocks)
+                    if mapped_blocks
+                    else self._buffer[: self._image_bytes - offset]
+                )
                 fill(block)
-                if matches_checksums(block, self._text, at):
-                    if not in_place:
-                        self._file.write(block, self._image.start + at)
-                    self._missing.remove(at)
+                if matches_checksums(block, self._description_bytes, offset):
+                    if not mapped_blocks:
+                        self._file.write(block, self._image_range.start + offset)
+                    self._missing_blocks.remove(offset)
 
-    def _describe(self, text: memoryview) -> bool:
-        """Accept the description if it is valid, and verify the blocks that the file has."""
-        self._described = xxhash.xxh3_64_intdigest(text) == self._header.checksum(self.address.part)
-        if self._described and not self._is_new:
-            self._missing = {at for at in sorted(self._missing) if not self._has_block(at)}
-        elif self._described and self._inherited:
-            self._missing = {at for at in self._missing if not self._is_unchanged(at)}
-        return self._described
+    def _accept_description(self, text: memoryview) -> bool:
+        """Return whether the description matches its checksum.
 
-    def _is_unchanged(self, at: int) -> bool:
-        checksum = slice(at // BLOCK * SUM, (at // BLOCK + 1) * SUM)
-        if self._inherited[checksum] != self._text[checksum]:
+        If so, also strike the blocks that the file has already from the missing ones.
+        """
+        self._has_description = xxhash.xxh3_64_intdigest(text) == self._header.checksum(
+            self.address.part
+        )
+        if self._has_description and not self._is_new:
+            self._missing_blocks = {
+                offset for offset in sorted(self._missing_blocks) if not self._has_block(offset)
+            }
+        elif self._has_description and self._previous_description:
+            self._missing_blocks = {
+                offset for offset in self._missing_blocks if not self._is_unchanged(offset)
+            }
+        return self._has_description
+
+    def _is_unchanged(self, offset: int) -> bool:
+        """Return whether a block of the file's previous snapshot can stay, by its checksum.
+
+        A random few are read too, so that damage to a block that never changes does not last.
+        """
+        checksum_range = slice(offset // BLOCK * SUM, (offset // BLOCK + 1) * SUM)
+        if self._previous_description[checksum_range] != self._description_bytes[checksum_range]:
             return False
-        return random.random() >= RECHECKED or self._has_block(at)
+        return random.random() >= RECHECKED_SHARE or self._has_block(offset)
 
-    def _has_block(self, at: int) -> bool:
-        block = self._buffer[: self._size - at]
-        read_bytes = len(self._file.read(block, self._image.start + at))
-        return read_bytes == len(block) and matches_checksums(block, self._text, at)
+    def _has_block(self, offset: int) -> bool:
+        """Read a block from the file, and return whether it matches its checksum."""
+        block = self._buffer[: self._image_bytes - offset]
+        read_bytes = len(self._file.read(block, self._image_range.start + offset))
+        return read_bytes == len(block) and matches_checksums(
+            block, self._description_bytes, offset
+        )
 
 
-def _outline(header: SlotHeader, part: SectionKind) -> tuple[int, ...]:
+def _group_adjacent_blocks(offsets: Iterable[int]) -> list[list[int]]:
+    """Sort the offsets of blocks, and split them into runs without gaps."""
+    runs: list[list[int]] = []
+    for offset in sorted(offsets):
+        if runs and offset == runs[-1][-1] + BLOCK:
+            runs[-1].append(offset)
+        else:
+            runs.append([offset])
+    return runs
+
+
+def _get_checksum_and_sizes(header: SlotHeader, part: SectionKind) -> tuple[int, ...]:
     return (
         header.checksum(part),
         *(section.stop - section.start for section in header.sections(part)),

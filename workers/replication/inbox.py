@@ -33,15 +33,15 @@ class SnapshotInbox:
         self._arrived_at: dict[int, float] = {}
 
     def newest(self, rank: int, generation: int) -> tuple[int, float]:
-        """Return the newest step that ``rank`` has sent in ``generation``, and the monotonic time
-        of its arrival.
+        """Return the newest step that ``rank`` has sent in ``generation``, and when it arrived.
 
-        Both are 0 if none.
+        That time is monotonic. Both are 0 if it has sent none.
         """
         messages = self._received.get(rank)
-        header = messages[-1][0] if messages else None
-        if header and header.generation == generation:
-            return header.step, self._arrived_at[rank]
+        if messages:
+            header, _ = messages[-1]
+            if header.generation == generation:
+                return header.step, self._arrived_at[rank]
         return 0, 0.0
 
     def take(self, generation: int) -> list[tuple[SlotHeader, bytes]]:
@@ -50,10 +50,10 @@ class SnapshotInbox:
         Return (header, own arrays and description) of the newest snapshots of ``generation``.
         """
         snapshots = [
-            message
+            (header, data)
             for messages in self._received.values()
-            for message in messages
-            if message[0].generation == generation
+            for header, data in messages
+            if header.generation == generation
         ]
         self._received.clear()
         if self._shm:
@@ -70,7 +70,7 @@ class SnapshotInbox:
             data = await reader.readexactly(header.own_bytes)
             self._received[header.rank].append((header, data))
             self._arrived_at[header.rank] = time.monotonic()
-            # After a cleaning, another user may hold its name.
+            # If a cleaner has removed the folder, another user may have taken its name.
             if self._shm is not None and is_own_folder(self._shm.parent):
                 _write_backup(self._shm, header, data)
 
@@ -94,6 +94,7 @@ def _list_backups(shm: Path) -> list[Path]:
 
 
 def _write_backup(shm: Path, header: SlotHeader, data: bytes) -> None:
+    """Write a received snapshot to one of the rank's backup files, in turn. Ignores errors."""
     path = NodeFiles(shm).inbox(header.rank, header.sequence % SLOTS)
     flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
     with contextlib.suppress(OSError), closing_fd(os.open(path, flags, 0o600)) as file:

@@ -47,14 +47,19 @@ class LifelineWatch:
 
     def __init__(self, port: PeerServer, changed: Callable[[], object]) -> None:
         self._changed = changed
-        self._ended: tuple[str, float] | None = None
+        self._ended: tuple[str, float] | None = None  # the incarnation, and a monotonic time
         port.handle(LifelineRequest, self._watch)
 
     def find_end(self) -> AgentEnd | None:
-        ended = self._ended
-        return AgentEnd(ended[0], time.monotonic() - ended[1]) if ended else None
+        """Return which agent process has ended last and how long ago, or None if none has."""
+        ended = self._ended  # read once, because another thread sets it
+        if ended is None:
+            return None
+        incarnation, ended_at = ended
+        return AgentEnd(incarnation, age_s=time.monotonic() - ended_at)
 
     def _watch(self, lifeline: LifelineRequest, channel: PeerChannel) -> None:
+        """Wait until the lifeline closes. If no byte came first, record the end of its agent."""
         if channel.await_close():
             self._ended = lifeline.incarnation, time.monotonic()
             self._changed()

@@ -1,5 +1,7 @@
 """Protect the own state of a group's other nodes: pull one stripe from each, and keep their XOR.
 
+A parity file belongs to one local rank. Each of its rows is the XOR of one block of each stripe.
+
 - Every block is verified before it enters a row. So a snapshot that is damaged or overwritten
   meanwhile fails, and gives no parity.
 - A row stays as it is if its blocks have the same checksums as when the file was last written. Each
@@ -85,12 +87,12 @@ class ParityWriter:
         self._world_size = world_size
         self._generation = generation
         local_ranks = range(max((len(member.ranks) for member in members), default=0))
-        self._files = [
+        self._files = [  # two for each local rank
             [ParityFile(NodeFiles(shm).parity(local, slot)) for slot in range(2)]
             for local in local_ranks
         ]
         self._shape = (world_size, len(members), len(local_ranks))
-        self._kept = frozenset({restored})
+        self._kept_steps = frozenset({restored})
         self._channels: set[PeerChannel] = set()
         self._writes: list[futures.Future[None]] = []  # of the newest step, by local rank
         self._interrupted = futures.Future[None]()
@@ -99,27 +101,28 @@ class ParityWriter:
         self._reserving = threading.Lock()  # or all local ranks would count on the same free memory
 
     def take_over(self, before: ParityWriter, restored: int) -> None:
-        """End the previous generation's parity, and discard what is incomplete or newer than
-        ``restored``.
+        """Continue from ``before``, the previous generation's writer. Raises OSError.
 
-        Raises OSError. After a restore from memory, the files keep their pages and mappings,
-        because new ones cost more than the parity itself.
+        It discards parity that is incomplete or newer than the ``restored`` step. After a restore
+        from memory, the files keep their pages and mappings, because new ones cost more than the
+        parity itself.
         """
         before.interrupt()
         is_idle = all(write.done() for write in before._writes)
-        if not (restored and self._files and is_idle and before._shape == self._shape):
+        can_reuse_files = restored and self._files and is_idle and before._shape == self._shape
+        if not can_reuse_files:
             drop_parity(self._shm, lambda head: head.step <= restored)
             return
-        # An old round may still call ``free_removed``.
+        # Use copies of the objects, because an old round may still call ``free_removed`` on them.
         self._files = [[copy.copy(file) for file in pair] for pair in before._files]
         for path, _, head in iter_parity_files(self._shm):
             if head and head.step > restored:
                 with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
-                    file.write(bytes(SUM))
+                    file.write(bytes(SUM))  # without its checksum, the head is invalid
 
     def keep(self, steps: Collection[int]) -> None:
         """Never touch the parity of ``steps``. That of other steps may be reused."""
-        self._kept = frozenset(steps)
+        self._kept_steps = frozenset(steps)
 
     def protect(self, step: int) -> None:
         """Write the parity of ``step``, for all local ranks at once.
@@ -127,14 +130,17 @@ class ParityWriter:
         Blocks. Raises StateError, OSError, ConnectionError.
         """
         with self._lock:
-            self._check()
-            calls = [start_thread(self._protect, step, local) for local in range(len(self._files))]
-            self._writes = calls
-        for call in calls:
-            futures.wait([call, self._interrupted], return_when=futures.FIRST_COMPLETED)
-        self._check()
-        for call in calls:
-            call.result()
+            self._raise_if_interrupted()
+            writes = [
+                start_thread(self._write_parity, step, local_rank)
+                for local_rank in range(len(self._files))
+            ]
+            self._writes = writes
+        for write in writes:  # an interruption must not wait for a thread that hangs
+            futures.wait([write, self._interrupted], return_when=futures.FIRST_COMPLETED)
+        self._raise_if_interrupted()
+        for write in writes:
+            write.result()
 
     def free_removed(self) -> None:
         """Free the memory of files that a cleaner has removed.
@@ -164,109 +170,122 @@ class ParityWriter:
             for channel in self._channels:
                 channel.interrupt()
 
-    def _check(self) -> None:
+    def _raise_if_interrupted(self) -> None:
         if self._interrupted.done():
             raise StateError(f"generation {self._generation} has ended")
 
-    def _protect(self, step: int, local: int) -> None:
+    def _write_parity(self, step: int, local_rank: int) -> None:
+        """Write the parity file of ``step`` for one local rank, unless it exists already."""
         lower_thread_priority()
-        target = self._choose(step, local)
+        target = self._choose_file(step, local_rank)
         if target is None:
             return
         with contextlib.ExitStack() as stack:
-            feeds = [
-                stack.enter_context(self._feed(step, local, n))
-                for n, member in enumerate(self._members)
-                if local < len(member.ranks)
+            streams = [
+                stack.enter_context(self._open_stream(step, local_rank, stripe_number))
+                for stripe_number, member in enumerate(self._members)
+                if local_rank < len(member.ranks)
             ]
             with self._lock:
-                self._check()
-                file = target.open()
-                stack.callback(os.close, file)
-                before = read_parity_header(file)
-                os.pwrite(file, bytes(SUM), 0)
-            headers = {feed.stripe.number: feed.stripe.header for feed in feeds}
-            covered = tuple(map(headers.get, range(len(self._members))))
-            writes = before.writes + 1 if before else 0
-            head = ParityHeader(step, self._generation, self._world_size, covered, writes)
-            sums = _find_unchanged_rows(file, before, feeds) if before else {}
+                self._raise_if_interrupted()
+                fd = target.open()
+                stack.callback(os.close, fd)
+                old_head = read_parity_header(fd)
+                os.pwrite(fd, bytes(SUM), 0)  # the head is invalid until the file is complete
+            header_by_stripe = {stream.stripe.number: stream.stripe.header for stream in streams}
+            covered = tuple(header_by_stripe.get(number) for number in range(len(self._members)))
+            write_count = old_head.writes + 1 if old_head else 0
+            head = ParityHeader(step, self._generation, self._world_size, covered, write_count)
+            unchanged_rows = _find_unchanged_rows(fd, old_head, streams) if old_head else {}
             with self._reserving:
-                target.reserve(file, head.end)
-            _fill(target.memory, head, feeds, sums)
+                target.reserve(fd, head.end)
+            _write_body(target.memory, head, streams, unchanged_rows)
             with self._lock:
-                self._check()
+                self._raise_if_interrupted()
                 target.memory[:HEAD] = head.pack()
-        self._prepare(local, head.end)
+        self._preallocate_other_file(local_rank, head.end)
 
-    def _prepare(self, local: int, size: int) -> None:
-        """Create the other file too.
+    def _preallocate_other_file(self, local_rank: int, size: int) -> None:
+        """Create the local rank's second file with ``size`` bytes, if it does not exist yet.
 
-        New pages are slow, and ranks skip snapshots during any long round but the first.
+        New pages are slow. Better to get them all in the first round, because ranks skip snapshots
+        during any later round that takes long.
         """
-        for other in self._files[local]:
+        for other in self._files[local_rank]:
             # The next round reports a lack of memory.
             with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
                 with self._lock:
-                    self._check()
+                    self._raise_if_interrupted()
                     if other.path.exists():
                         continue
-                    file = other.open()
-                    stack.callback(os.close, file)
+                    fd = other.open()
+                    stack.callback(os.close, fd)
                 with self._reserving:
-                    other.reserve(file, size)
+                    other.reserve(fd, size)
 
-    def _choose(self, step: int, local: int) -> ParityFile | None:
-        """Return the file to overwrite: the oldest that is not kept.
+    def _choose_file(self, step: int, local_rank: int) -> ParityFile | None:
+        """Return which of the local rank's files to overwrite: the oldest that need not be kept.
 
-        None if ``step`` has its parity already.
+        Returns None if ``step`` has its parity already. Raises StateError if both must be kept.
         """
-        heads = {file: file.head() for file in self._files[local]}
-        ranks = tuple(
-            member.ranks[local] if local < len(member.ranks) else None for member in self._members
+        heads = {file: file.head() for file in self._files[local_rank]}
+        covered_ranks = tuple(
+            member.ranks[local_rank] if local_rank < len(member.ranks) else None
+            for member in self._members
         )
+        wanted = (step, self._world_size, covered_ranks)
         if any(
-            head and (head.step, head.world_size, head.ranks) == (step, self._world_size, ranks)
-            for head in heads.values()
+            head and (head.step, head.world_size, head.ranks) == wanted for head in heads.values()
         ):
             return None
-        ages = {
+        # The (step, generation) of each file. One without a valid head counts as the oldest.
+        versions = {
             file: (head.step, head.generation) if head else (-1, -1) for file, head in heads.items()
         }
-        # By step; if the groups have changed, the restored step has parity of two generations.
-        newest = dict(sorted(ages.values()))
-        free = {
-            file: age
-            for file, age in ages.items()
-            if age[0] not in self._kept or age[1] < newest[age[0]]
-        }
-        if not free:
+        # If the groups have changed, the restored step has parity of two generations. Only the
+        # newer one must be kept.
+        newest_generation_by_step = dict(sorted(versions.values()))
+        free_files = [
+            file
+            for file, (file_step, generation) in versions.items()
+            if file_step not in self._kept_steps
+            or generation < newest_generation_by_step[file_step]
+        ]
+        if not free_files:
             raise StateError(
                 f"the parity of step {step} does not fit, because that of steps "
-                f"{sorted(self._kept)} must stay"
+                f"{sorted(self._kept_steps)} must stay"
             )
-        return min(free, key=free.__getitem__)
+        return min(free_files, key=lambda file: versions[file])
 
     @contextlib.contextmanager
-    def _feed(self, step: int, local: int, number: int) -> Iterator[_StripeStream]:
-        member = self._members[number]
-        address = SectionAddress(step, self._world_size, member.ranks[local], SectionKind.OWN)
+    def _open_stream(
+        self, step: int, local_rank: int, stripe_number: int
+    ) -> Iterator[_StripeStream]:
+        """Connect to the node that has a stripe, and get its rank's header and description.
+
+        The caller then requests the blocks. Raises DamagedStripeError if the description is
+        damaged.
+        """
+        member = self._members[stripe_number]
+        address = SectionAddress(step, self._world_size, member.ranks[local_rank], SectionKind.OWN)
         channel = PeerChannel.open(member.port)
         try:
             with self._lock:
-                self._check()
+                self._raise_if_interrupted()
                 self._channels.add(channel)
-            channel.send(ReadRange(address, 0, 0))
-            # The same on all holders.
+            channel.send(ReadRange(address, start=0, size=0))  # only for the header
+            # Reset the fields that may change, so that all holders of parity store the same header.
             header = replace(
                 channel.receive(SnapshotFound).header, state=COMPLETE, pinned=False, sequence=0
             )
-            channel.send(ReadRange(address, header.own_arrays, header.own_text))
+            channel.send(ReadRange(address, start=header.own_arrays, size=header.own_text))
             channel.receive(SnapshotFound)
             description = channel.receive_bytes(header.own_text)
             if xxhash.xxh3_64_intdigest(description) != header.own_xxh3:
                 raise _build_damage_error(header)
             yield _StripeStream(
-                channel, ParityStripe(header, number, len(self._members)), description
+                channel, ParityStripe(header, stripe_number, len(self._members)), description
             )
         finally:
             with self._lock:
@@ -275,64 +294,71 @@ class ParityWriter:
 
 
 def _find_unchanged_rows(
-    file: int, before: ParityHeader, feeds: Sequence[_StripeStream]
+    fd: int, old_head: ParityHeader, streams: Sequence[_StripeStream]
 ) -> dict[int, bytes]:
-    """Return the checksums of the rows in the file that already have the blocks of ``feeds``, by
-    row.
+    """Return the rows of the file that can stay as they are, each with its stored checksum.
+
+    A row can stay if its blocks in ``streams`` have the same checksums as those it was made from.
     """
-    old = [
-        (stripe, text)
-        for stripe in before.stripes
-        if (text := read_description(file, before, stripe))
+    old_stripes = [
+        (stripe, description)
+        for stripe in old_head.stripes
+        if (description := read_description(fd, old_head, stripe))
     ]
-    if len(old) < len(before.stripes):
+    if len(old_stripes) < len(old_head.stripes):  # a description is damaged
         return {}
-    sums = os.pread(file, before.rows * SUM, before.sums.start)
-    return {
-        row: sums[row * SUM : (row + 1) * SUM]
-        for row in range(before.rows)
-        if [stripe.checksum(row, text) for stripe, text in old]
-        == [feed.stripe.checksum(row, feed.description) for feed in feeds]
-    }
+    row_sums = os.pread(fd, old_head.rows * SUM, old_head.sums.start)
+    unchanged = {}
+    for row in range(old_head.rows):
+        old_block_sums = [stripe.checksum(row, description) for stripe, description in old_stripes]
+        new_block_sums = [stream.stripe.checksum(row, stream.description) for stream in streams]
+        if old_block_sums == new_block_sums:
+            unchanged[row] = row_sums[row * SUM : (row + 1) * SUM]
+    return unchanged
 
 
-def _fill(
+def _write_body(
     memory: memoryview,
     head: ParityHeader,
-    feeds: Sequence[_StripeStream],
+    streams: Sequence[_StripeStream],
     unchanged: dict[int, bytes],
 ) -> None:
-    """Write everything but the head."""
-    rows = [
-        memory[row_offset(row) :][: max(feed.stripe.size(row) for feed in feeds)]
+    """Write all of a mapped parity file but its head: rows, their checksums, and descriptions.
+
+    ``unchanged`` has the rows that can stay, each with its checksum.
+    """
+    rows = [  # each is as long as its longest block
+        memory[row_offset(row) :][: max(stream.stripe.size(row) for stream in streams)]
         for row in range(head.rows)
     ]
-    sums = {
-        row: known
-        for row, known in unchanged.items()
-        if (row - head.writes) % SCRUB or xxhash.xxh3_64_digest(rows[row]) == known
-    }
-    wanted = [row for row in range(len(rows)) if row not in sums]
-    for feed in feeds:
-        feed.channel.send(ReadRows(feed.stripe, wanted, urgent=False))
-    for feed in feeds:
-        feed.channel.receive(SnapshotFound)
+    row_sums = {}
+    for row, checksum in unchanged.items():
+        # Each write verifies other rows that stay, so that damage to them does not last.
+        must_verify = (row - head.writes) % SCRUB == 0
+        if not must_verify or xxhash.xxh3_64_digest(rows[row]) == checksum:
+            row_sums[row] = checksum
+    rows_to_compute = [row for row in range(len(rows)) if row not in row_sums]
+    for stream in streams:
+        stream.channel.send(ReadRows(stream.stripe, rows_to_compute, urgent=False))
+    for stream in streams:
+        stream.channel.receive(SnapshotFound)
     scratch = memoryview(bytearray(BLOCK))
-    for row in wanted:
+    for row in rows_to_compute:
+        # The longest block goes straight into the row, and the others are XORed into it.
         longest, *others = sorted(
-            (feed for feed in feeds if feed.stripe.size(row)),
-            key=lambda feed: -feed.stripe.size(row),
+            (stream for stream in streams if stream.stripe.size(row)),
+            key=lambda stream: -stream.stripe.size(row),
         )
         longest.receive(row, rows[row])
-        for feed in others:
-            xor_into(rows[row], feed.receive(row, scratch))
+        for stream in others:
+            xor_into(rows[row], stream.receive(row, scratch))
         if others:
-            sums[row] = xxhash.xxh3_64_digest(rows[row])
-        else:
-            sums[row] = longest.stripe.checksum(row, longest.description)
-    memory[head.sums] = b"".join(sums[row] for row in range(len(rows)))
-    for feed in feeds:
-        memory[head.description(feed.stripe)] = feed.description
+            row_sums[row] = xxhash.xxh3_64_digest(rows[row])
+        else:  # the row is that one block, whose checksum we know
+            row_sums[row] = longest.stripe.checksum(row, longest.description)
+    memory[head.sums] = b"".join(row_sums[row] for row in range(len(rows)))
+    for stream in streams:
+        memory[head.description(stream.stripe)] = stream.description
 
 
 def _build_damage_error(header: SlotHeader) -> DamagedStripeError:

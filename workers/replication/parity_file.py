@@ -68,6 +68,7 @@ class ParityHeader:
         return slice(row_offset(self.rows), row_offset(self.rows) + self.rows * SUM)
 
     def description(self, stripe: ParityStripe) -> slice:
+        """Return where in the file the description of the rank with this stripe is."""
         start = self.sums.stop + sum(
             other.header.own_text for other in self.stripes if other.number < stripe.number
         )
@@ -75,15 +76,17 @@ class ParityHeader:
 
     @property
     def end(self) -> int:
+        """The number of bytes that the file needs."""
         return int(self.description(self.stripes[-1]).stop)
 
     def pack(self) -> bytes:
-        text = _HEAD.dump_json(self).ljust(HEAD - SUM)
+        """Return the first HEAD bytes of the file: a checksum, then this header as JSON."""
+        text = _HEAD_ADAPTER.dump_json(self).ljust(HEAD - SUM)
         assert len(text) == HEAD - SUM
         return xxhash.xxh3_64_digest(text) + text
 
 
-_HEAD = TypeAdapter(ParityHeader)
+_HEAD_ADAPTER = TypeAdapter(ParityHeader)
 
 
 def row_offset(row: int) -> int:
@@ -95,7 +98,7 @@ def read_parity_header(file: int) -> ParityHeader | None:
     data = os.pread(file, HEAD, 0)
     if xxhash.xxh3_64_digest(data[SUM:]) != data[:SUM]:
         return None
-    head = _HEAD.validate_json(data[SUM:])
+    head = _HEAD_ADAPTER.validate_json(data[SUM:])
     return head if head.end <= os.fstat(file).st_size else None
 
 
@@ -158,29 +161,31 @@ class ParityFile:
         return os.open(self.path, os.O_RDWR | os.O_CREAT, 0o600)
 
     def reserve(self, file: int, size: int) -> None:
-        """Map ``size`` bytes of the open file, and free what it has far beyond that.
+        """Give the open ``file`` at least ``size`` bytes, and map all of it as ``memory``.
 
-        Raises OSError if space runs out.
+        A file that is far too large shrinks. Raises OSError if space runs out.
         """
         status = os.fstat(file)
-        fits = size <= status.st_size <= padded_size(size) + SPARE
-        capacity = status.st_size if fits else padded_size(size)
+        can_keep_size = size <= status.st_size <= padded_size(size) + SPARE
+        capacity = status.st_size if can_keep_size else padded_size(size)
         if capacity > status.st_size:
             _check_free_bytes(self.path.parent, capacity - status.st_size)
             os.posix_fallocate(file, 0, capacity)
         elif capacity < status.st_size:
             os.ftruncate(file, capacity)
+        # Keep the mapping unless the file was replaced or resized.
         if (status.st_ino, capacity) != (self._inode, len(self.memory)):
             self.memory = memoryview(mmap.mmap(file, capacity, mmap.MAP_SHARED | mmap.MAP_POPULATE))
             self._inode = status.st_ino
 
 
 def _check_free_bytes(shm: Path, size: int) -> None:
-    free = reclaim_memory(shm, size * MARGIN)
-    if free < size * MARGIN:
+    """Raise OSError unless ``size`` more bytes, with a margin, fit into shared memory."""
+    free_bytes = reclaim_memory(shm, size * MARGIN)
+    if free_bytes < size * MARGIN:
         sizes = (
             f"parity needs {size * MARGIN / 2**20:,.0f} MiB more for a rank, "
-            f"but only {free / 2**20:,.0f} MiB are free"
+            f"but only {free_bytes / 2**20:,.0f} MiB are free"
         )
         raise OSError(
             errno.ENOSPC,

@@ -66,10 +66,14 @@ class ParitySource:
     others: Mapping[int, PeerAddress]
 
     def header(self, address: SectionAddress) -> SlotHeader:
-        return self._described(address)[0]
+        header, _ = self._fetch_description(address)
+        return header
 
-    def _described(self, address: SectionAddress) -> tuple[SlotHeader, bytes]:
-        """Return the header and the description. Every holder has them."""
+    def _fetch_description(self, address: SectionAddress) -> tuple[SlotHeader, bytes]:
+        """Return the rank's header and description, from any holder that has them intact.
+
+        Every holder keeps them. The first holder is asked last, and its error is raised.
+        """
         for holder in self.holders[1:]:
             with contextlib.suppress(StateError):
                 return _ask_description(holder, address)
@@ -77,31 +81,40 @@ class ParitySource:
 
     @contextlib.contextmanager
     def read(self, address: SectionAddress, start: int, size: int) -> Iterator[BufferFiller]:
-        header, description = self._described(address)
+        """Yield a function that fills buffers with the next bytes of a range of the part.
+
+        The part is its image, then its description. The image's blocks come from the holders in
+        turn.
+        """
+        header, description = self._fetch_description(address)
         list_extents(header, SectionKind.OWN, start, size)  # refuses a range outside the part
-        at = start
-        image = header.own_arrays
+        position = start
+        image_bytes = header.own_arrays
         with contextlib.ExitStack() as stack:
-            channels = [
-                stack.enter_context(contextlib.closing(PeerChannel.open(holder)))
-                for holder in self.holders
-                if start < image
-            ]
+            channels = []  # by stripe
+            if start < image_bytes:
+                channels = [
+                    stack.enter_context(contextlib.closing(PeerChannel.open(holder)))
+                    for holder in self.holders
+                ]
+            stop = min(start + size, image_bytes)
             for number, channel in enumerate(channels):
                 stripe = ParityStripe(header, number, len(channels))
-                channel.send(RebuildStripe(stripe, start, min(start + size, image), self.others))
+                channel.send(RebuildStripe(stripe, start, stop, self.others))
             for channel in channels:
                 channel.receive(SnapshotFound)
 
             def fill(target: memoryview) -> None:
-                nonlocal at
-                while target and at < image:
-                    count = min(len(target), BLOCK - at % BLOCK, image - at)
-                    channels[at // BLOCK % len(channels)].receive_into(target[:count])
-                    at = at + count
+                nonlocal position
+                while target and position < image_bytes:
+                    block, offset_in_block = divmod(position, BLOCK)
+                    count = min(len(target), BLOCK - offset_in_block, image_bytes - position)
+                    channels[block % len(channels)].receive_into(target[:count])
+                    position += count
                     target = target[count:]
-                target[:] = description[at - image :][: len(target)]
-                at += len(target)
+                # What is left of the target lies in the description.
+                target[:] = description[position - image_bytes :][: len(target)]
+                position += len(target)
 
             yield fill
 
@@ -116,7 +129,7 @@ def _ask_description(holder: PeerAddress, address: SectionAddress) -> tuple[Slot
 def serve_parity(port: PeerServer, shm: Path) -> None:
     """Let other nodes rebuild the ranks that the parity in ``shm`` covers."""
 
-    def describe(request: ReadDescription, channel: PeerChannel) -> None:
+    def send_description(request: ReadDescription, channel: PeerChannel) -> None:
         with _open_covering_file(shm, request.address) as (file, head, stripe):
             description = read_description(file, head, stripe)
             if description is None:
@@ -126,36 +139,44 @@ def serve_parity(port: PeerServer, shm: Path) -> None:
             channel.send(SnapshotFound(stripe.header))
             channel.send_bytes(description)
 
-    def rebuild(request: RebuildStripe, channel: PeerChannel) -> None:
-        lost = request.stripe
+    def send_rebuilt_stripe(request: RebuildStripe, channel: PeerChannel) -> None:
+        """Get the other covered ranks' blocks, XOR them with the parity, and send the result."""
+        lost_stripe = request.stripe
 
-        def fits(head: ParityHeader) -> bool:
-            return lost in head.stripes and all(
-                stripe == lost or stripe.header.rank in request.others for stripe in head.stripes
+        def can_rebuild(head: ParityHeader) -> bool:
+            """Return whether a file covers the stripe, and we know where all its others are."""
+            return lost_stripe in head.stripes and all(
+                stripe == lost_stripe or stripe.header.rank in request.others
+                for stripe in head.stripes
             )
 
         with (
-            _open_covering_file(shm, lost.address, fits) as (file, head, _),
+            _open_covering_file(shm, lost_stripe.address, can_rebuild) as (file, head, _),
             contextlib.ExitStack() as stack,
         ):
-            spans = _spans(lost, request.start, request.stop)
-            others = {}
+            spans = _find_row_spans(lost_stripe, request.start, request.stop)
+            other_channels = {}
             for stripe in head.stripes:
-                if stripe != lost:
+                if stripe != lost_stripe:
                     peer = request.others[stripe.header.rank]
-                    others[stripe] = stack.enter_context(_rows_of(stripe, list(spans), peer))
-            channel.send(SnapshotFound(lost.header))
-            _forward(file, spans, others, channel)
+                    other_channels[stripe] = stack.enter_context(
+                        _request_rows(stripe, list(spans), peer)
+                    )
+            channel.send(SnapshotFound(lost_stripe.header))
+            _send_rebuilt_blocks(file, spans, other_channels, channel)
 
-    port.handle(ReadDescription, describe)
-    port.handle(RebuildStripe, rebuild)
+    port.handle(ReadDescription, send_description)
+    port.handle(RebuildStripe, send_rebuilt_stripe)
 
 
 @contextlib.contextmanager
 def _open_covering_file(
     shm: Path, address: SectionAddress, fits: Callable[[ParityHeader], bool] = bool
 ) -> Iterator[tuple[int, ParityHeader, ParityStripe]]:
-    """Yield the open file that covers a part, its head, and the part's stripe."""
+    """Yield the open parity file that covers a part, its head, and the part's stripe in it.
+
+    It skips files whose head ``fits`` rejects. Raises StateError if there is none.
+    """
     for _, file, head in iter_parity_files(shm):
         if not head or not fits(head):
             continue
@@ -169,7 +190,7 @@ def _open_covering_file(
     )
 
 
-def _spans(stripe: ParityStripe, start: int, stop: int) -> dict[int, range]:
+def _find_row_spans(stripe: ParityStripe, start: int, stop: int) -> dict[int, range]:
     """Return by row which bytes of its block lie between ``start`` and ``stop`` of the image."""
     spans = {
         row: range(
@@ -181,7 +202,9 @@ def _spans(stripe: ParityStripe, start: int, stop: int) -> dict[int, range]:
 
 
 @contextlib.contextmanager
-def _rows_of(stripe: ParityStripe, rows: list[int], node: PeerAddress) -> Iterator[PeerChannel]:
+def _request_rows(
+    stripe: ParityStripe, rows: list[int], node: PeerAddress
+) -> Iterator[PeerChannel]:
     """Yield a channel on which the blocks of another covered rank arrive."""
     header = stripe.header
     with contextlib.closing(PeerChannel.open(node)) as channel:
@@ -194,25 +217,30 @@ def _rows_of(stripe: ParityStripe, rows: list[int], node: PeerAddress) -> Iterat
         yield channel
 
 
-def _forward(
+def _send_rebuilt_blocks(
     file: int,
     spans: Mapping[int, range],
     others: Mapping[ParityStripe, PeerChannel],
     channel: PeerChannel,
 ) -> None:
-    total = memoryview(bytearray(BLOCK))
+    """Rebuild the lost rank's block of each row, and send the bytes in its span on ``channel``.
+
+    That block is the row of the parity ``file``, XORed with the other ranks' blocks, which arrive
+    on the channels in ``others``.
+    """
+    rebuilt = memoryview(bytearray(BLOCK))
     scratch = memoryview(bytearray(BLOCK))
     for row, span in spans.items():
-        blocks = [
+        other_blocks = [
             (source, scratch[:size])
             for stripe, source in others.items()
             if (size := stripe.size(row))
         ]
-        if not blocks:
+        if not other_blocks:  # the other images are shorter, so the row is the block itself
             channel.send_file(file, row_offset(row) + span.start, len(span))
             continue
-        os.preadv(file, [total], row_offset(row))
-        for source, block in blocks:
+        os.preadv(file, [rebuilt], row_offset(row))
+        for source, block in other_blocks:
             source.receive_into(block)
-            xor_into(total, block)
-        channel.send_bytes(total[span.start : span.stop])
+            xor_into(rebuilt, block)
+        channel.send_bytes(rebuilt[span.start : span.stop])

@@ -49,7 +49,7 @@ class PeerServer:
         self.address = PeerAddress(
             host, self._listener.getsockname()[1], secrets.token_hex(TOKEN_DIGITS // 2)
         )
-        self._stream = stream
+        self._read_rank_stream = stream
         self._handlers: dict[type[Any], Callable[[Any, PeerChannel], None]] = {}
         self._callers: set[asyncio.Task[None]] = set()
         self._untrusted_peers: dict[socket.socket, None] = {}  # oldest first
@@ -73,29 +73,34 @@ class PeerServer:
                 task = asyncio.create_task(self._serve_one(connection))
                 self._callers.add(task)
                 task.add_done_callback(self._callers.discard)
-                await asyncio.sleep(0)  # accepting does not yield while callers wait
+                await asyncio.sleep(0)  # while callers wait, accepting lets no other task run
         finally:
             self._listener.close()
             for task in self._callers:
                 task.cancel()
 
     async def _serve_one(self, connection: socket.socket) -> None:
+        """Authenticate a caller. Then read a rank's stream, or answer an agent in a thread."""
         with connection, contextlib.suppress(EOFError, OSError):
-            if await self._is_rank(connection):
+            if await self._authenticate_caller(connection) == RANK_GREETING:
                 reader, writer = await asyncio.open_connection(sock=connection.dup())
                 with contextlib.closing(writer):
-                    await self._stream(reader)
+                    await self._read_rank_stream(reader)
                 return
-            # The thread closes it, because it may outlive this task.
+            # The thread closes this duplicate, because it may outlive this task.
             channel = PeerChannel(connection.dup())
             try:
-                await run_in_thread(self._answer, channel)
+                await run_in_thread(self._answer_requests, channel)
             finally:
                 with contextlib.suppress(OSError):
                     connection.shutdown(socket.SHUT_RDWR)
 
-    async def _is_rank(self, connection: socket.socket) -> bool:
-        """Return whether the caller is a rank or an agent. Raises OSError if it is neither."""
+    async def _authenticate_caller(self, connection: socket.socket) -> bytes:
+        """Return the caller's greeting, which tells a rank from an agent.
+
+        Raises OSError or EOFError if it does not prove in time that it belongs to the job. If too
+        many callers have yet to do so, the oldest is cut off.
+        """
         if len(self._untrusted_peers) >= MAX_UNTRUSTED_PEERS:
             oldest = next(iter(self._untrusted_peers))
             del self._untrusted_peers[oldest]
@@ -104,11 +109,12 @@ class PeerServer:
         self._untrusted_peers[connection] = None
         try:
             async with asyncio.timeout(TOKEN_S):
-                return await _challenge_caller(connection, self.address.token) == RANK_GREETING
+                return await _challenge_caller(connection, self.address.token)
         finally:
             self._untrusted_peers.pop(connection, None)
 
-    def _answer(self, channel: PeerChannel) -> None:
+    def _answer_requests(self, channel: PeerChannel) -> None:
+        """Pass each request to its handler until the channel closes. A StateError is sent back."""
         with contextlib.closing(channel), contextlib.suppress(ConnectionError, StateError):
             while True:
                 request = channel.receive(*self._handlers)
@@ -123,25 +129,26 @@ async def _challenge_caller(connection: socket.socket, token: str) -> bytes:
 
     Raises EOFError, OSError.
     """
-    greeting = await _read(connection, len(RANK_GREETING))
-    if greeting in CALLER_ROLES:
-        ours = secrets.token_bytes(NONCE)
-        nonces = await _read(connection, NONCE) + ours
+    greeting = await _read_exactly(connection, len(RANK_GREETING))
+    if greeting in CALLER_ROLES:  # each side signs both nonces with the job's token
+        our_nonce = secrets.token_bytes(NONCE)
+        nonces = await _read_exactly(connection, NONCE) + our_nonce
         await asyncio.get_running_loop().sock_sendall(
-            connection, ours + sign_nonces(token, LISTENER_ROLE, nonces)
+            connection, our_nonce + sign_nonces(token, LISTENER_ROLE, nonces)
         )
-        proof = await _read(connection, PROOF)
+        proof = await _read_exactly(connection, PROOF)
         if hmac.compare_digest(proof, sign_nonces(token, CALLER_ROLES[greeting], nonces)):
             return greeting
     else:
-        sent_token = greeting + await _read(connection, len(token) - len(greeting))
+        sent_token = greeting + await _read_exactly(connection, len(token) - len(greeting))
         if hmac.compare_digest(sent_token, token.encode()):
-            # A rank of release 0.2. Refusing it would not hide the token again.
+            # A rank of release 0.2 sends the token itself. Refusing it would not make the token
+            # secret again.
             return RANK_GREETING
     raise PermissionError("the caller does not belong to this job")
 
 
-async def _read(connection: socket.socket, size: int) -> bytes:
+async def _read_exactly(connection: socket.socket, size: int) -> bytes:
     data = b""
     while len(data) < size:
         more = await asyncio.get_running_loop().sock_recv(connection, size - len(data))

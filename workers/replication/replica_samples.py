@@ -1,6 +1,7 @@
 """Digests what the sketches have sampled of each rank's replica.
 
-So ordinary snapshots can be compared, at no cost to training.
+A sketch has small samples of a rank's arrays at two steps, to verify a resume. With their digests,
+the replicas in ordinary snapshots can be compared, at no cost to training.
 """
 
 from __future__ import annotations
@@ -54,34 +55,39 @@ class ReplicaSamples:
 
 
 def _digest_replica(generation: int, step: int, arrays: ArrayDigests) -> ReplicaDigest:
+    """Combine the digests of a rank's sampled arrays into one for its replica.
+
+    Two such digests are comparable only if they cover the same paths.
+    """
     value = digest_bytes(json.dumps(arrays).encode())
-    paths = digest_bytes(json.dumps(list(arrays)).encode())
+    paths_digest = digest_bytes(json.dumps(list(arrays)).encode())
     occasion = DigestOccasion.FIRST_STEPS if step <= EARLY_STEPS[0] else DigestOccasion.TRAINING
-    return ReplicaDigest(generation, step, value, occasion, fingerprinted=paths)
+    return ReplicaDigest(generation, step, value, occasion, fingerprinted=paths_digest)
 
 
 def _digest_samples(shm: Path, rank: int) -> Iterator[tuple[tuple[int, int], ArrayDigests]]:
-    """Yield (generation, step) of snapshots, each with the sampled arrays that it stores once for
-    all ranks.
+    """Yield the (generation, step) of each sampled snapshot of a rank, with digests by path.
+
+    It digests only the arrays that the snapshot treats as equal on all ranks.
     """
     for sketch in read_sketches(shm, rank).values():
-        rest = sketch.body
+        unread = sketch.body
         header = sketch.header
-        for step in (header.base_step, header.step):
-            rows, rest = split_sample(rest)
-            description = _describe_shared(shm, rank, header.generation, step)
-            # Parsing is too slow.
-            shared = (
-                row
-                for row in rows[:MAX_ROWS]
-                if json.dumps(f"shared/{row[0]}").encode() in description
-            )
-            arrays = {path: digest_bytes(values) for path, *_, values in shared}
-            if arrays:
-                yield (header.generation, step), sanitize(ArrayDigests, arrays, "the sketch")[0]
+        for step in (header.base_step, header.step):  # the body has a sample of each, in turn
+            rows, unread = split_sample(unread)
+            description = _read_shared_description(shm, rank, header.generation, step)
+            # Search the description as text, because parsing it is too slow.
+            digests = {
+                path: digest_bytes(values)
+                for path, *_, values in rows[:MAX_ROWS]
+                if json.dumps(f"shared/{path}").encode() in description
+            }
+            if digests:
+                safe_digests, _ = sanitize(ArrayDigests, digests, "the sketch")
+                yield (header.generation, step), safe_digests
 
 
-def _describe_shared(shm: Path, rank: int, generation: int, step: int) -> bytes:
+def _read_shared_description(shm: Path, rank: int, generation: int, step: int) -> bytes:
     """Return the JSON that lists a snapshot's shared arrays.
 
     Empty if the snapshot is missing or the job has one rank.

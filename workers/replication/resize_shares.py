@@ -15,12 +15,13 @@ import random
 import socket
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from itertools import groupby
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated, NamedTuple, TypeVar
 
 import xxhash
 from pydantic import StringConstraints
@@ -49,6 +50,7 @@ from workers.replication.peer_server import PeerServer
 
 DESCRIPTIONS = 64  # of old ranks; several new ranks may ask for one
 SUMMARIES = 8192  # every node asks for them
+_LENGTH_BYTES = 8
 
 _summarizing = threading.Lock()  # or each node that asks early would repeat that work
 
@@ -82,52 +84,64 @@ class ReadPieces:
 def serve_pieces(port: PeerServer, shm: Path) -> None:
     """Let other nodes read what this one keeps."""
 
-    def files(kept: ReshardCopies) -> dict[int, tuple[Path, SlotHeader]]:
-        return index_local_sections(list_copies(shm, kept.folder, kept.world_size))
+    def index_files(copies: ReshardCopies) -> dict[int, tuple[Path, SlotHeader]]:
+        return index_local_sections(list_copies(shm, copies.folder, copies.world_size))
 
     def answer(request: ReadPieces, channel: PeerChannel) -> None:
         try:
-            for data in _read_verified_pieces(files(request.kept), request.pieces):
+            for data in _read_verified_pieces(index_files(request.kept), request.pieces):
                 channel.send_bytes(frame_header(data))
                 channel.send_bytes(data)
         except (StateError, FileNotFoundError) as error:
-            channel.send_bytes(_error_frame(error))
+            channel.send_bytes(_build_error_frame(error))
 
-    port.handle(ReshardCopies, lambda kept, channel: channel.send(HeldRanks(tuple(files(kept)))))
+    port.handle(
+        ReshardCopies, lambda copies, channel: channel.send(HeldRanks(tuple(index_files(copies))))
+    )
     port.handle(ReadPieces, answer)
 
 
 def _read_verified_pieces(
     files: dict[int, tuple[Path, SlotHeader]], pieces: Sequence[PieceRange]
 ) -> Iterator[bytes | memoryview]:
-    for rank, its_pieces in groupby(pieces, lambda piece: piece[0]):
+    """Yield the bytes of each piece, from the copies in ``files``, which is by old rank.
+
+    A piece is (rank, array path, start, size). Two special ranges stand for the rank's description
+    and its summary. Raises StateError if a copy is gone or damaged.
+    """
+    for rank, pieces_of_rank in groupby(pieces, lambda piece: piece[0]):
         if rank not in files:
             raise StateError(f"the copy of rank {rank} is gone")
-        copy = None
-        for _, *wanted in its_pieces:
-            if tuple(wanted) == DESCRIPTION:
-                yield _description(*files[rank])
-            elif tuple(wanted) == SUMMARY:
+        file, header = files[rank]
+        copy = None  # opened at its first use
+        for _, path, start, size in pieces_of_rank:
+            if (path, start, size) == DESCRIPTION:
+                yield _describe_old_rank(file, header)
+            elif (path, start, size) == SUMMARY:
                 with _summarizing:
-                    summary = _summary(*files[rank])
+                    summary = _summarize_old_rank(file, header)
                 yield summary
             else:
-                copy = copy or _OldRankCopy(*files[rank])
-                yield copy.read(*wanted)  # type: ignore[arg-type]
+                copy = copy or _OldRankCopy(file, header)
+                yield copy.read(path, start, size)
 
 
 @lru_cache(DESCRIPTIONS)
-def _description(path: Path, header: SlotHeader) -> bytes:
+def _describe_old_rank(path: Path, header: SlotHeader) -> bytes:
+    """Return the description of an old rank's own part, from its copy at ``path``."""
     copy = _OldRankCopy(path, header)
+    # Reading verifies the arrays that a resize may compare between ranks.
     for name in compared_paths(copy.part):
         copy.read(name, 0, len(copy.part.arrays[name]))
     return describe_section(copy.part)
 
 
 @lru_cache(SUMMARIES)
-def _summary(path: Path, header: SlotHeader) -> bytes:
-    tree = parse_description(_description(path, header), None)
-    return json.dumps(summarize_rank(header.rank, tree)[0], separators=(",", ":")).encode()
+def _summarize_old_rank(path: Path, header: SlotHeader) -> bytes:
+    """Return as JSON the summary of an old rank's own part, from its copy at ``path``."""
+    tree = parse_description(_describe_old_rank(path, header), None)
+    summary, _ = summarize_rank(header.rank, tree)
+    return json.dumps(summary, separators=(",", ":")).encode()
 
 
 class _OldRankCopy:
@@ -141,24 +155,33 @@ class _OldRankCopy:
             self.part = view_slot(header, data).own
         if xxhash.xxh3_64_intdigest(self.part.text) != header.own_xxh3:
             raise StateError(f"{self.part.name}: its description does not match its checksum")
-        # Verify the image's header, which says where the arrays are.
-        self._bytes(0, 8 + int.from_bytes(self._bytes(0, 8), "little"))
+        # Verify the image's header, which says where the arrays are. It begins with its length.
+        header_bytes = int.from_bytes(self._read_verified(0, _LENGTH_BYTES), "little")
+        self._read_verified(0, _LENGTH_BYTES + header_bytes)
 
     def read(self, path: str, start: int, size: int) -> memoryview:
-        first, length = self.part.places.get(path, (0, -1))
-        if not 0 <= start <= start + size <= length:
+        """Return ``size`` verified bytes of the array ``path``, from its byte ``start`` on."""
+        array_start, array_bytes = self.part.places.get(path, (0, -1))  # -1 fails the check
+        if not 0 <= start <= start + size <= array_bytes:
             raise StateError(f"{self.part.name}: {path} has no bytes {start} to {start + size}")
-        return self._bytes(first + start, size)
+        return self._read_verified(array_start + start, size)
 
-    def _bytes(self, start: int, size: int) -> memoryview:
+    def _read_verified(self, start: int, size: int) -> memoryview:
         if not self.part.is_range_valid(start, size):
             raise StateError(f"{self.part.name}: a block does not match its checksum")
         return self.part.image[start : start + size]
 
 
-def _error_frame(error: Exception) -> bytes:
+def _build_error_frame(error: Exception) -> bytes:
     text = str(error).encode(errors="replace")
     return frame_header(text, is_error=True) + text
+
+
+class _OldRankLocation(NamedTuple):
+    """The node that keeps an old rank, and that rank's summary, ready to be sent on."""
+
+    holder: PeerAddress
+    summary_frame: bytes
 
 
 class PieceRelay:
@@ -168,8 +191,7 @@ class PieceRelay:
         # Shuffled, or all nodes would ask the same one at once.
         self._holders = random.sample(holders, len(holders))
         self._world_size = world_size
-        # By old rank: its node, the frame of its summary.
-        self._homes: dict[ReshardCopies, dict[int, tuple[PeerAddress, bytes]]] = {}
+        self._locations: dict[ReshardCopies, dict[int, _OldRankLocation]] = {}  # by old rank
         self._lock = threading.Lock()
         self._closed = threading.Event()
         self._listener = socket.socket(socket.AF_UNIX)
@@ -188,89 +210,111 @@ class PieceRelay:
         with self._listener:
             while not self._closed.is_set():
                 try:
+                    connection, _ = self._listener.accept()
                     threading.Thread(
-                        target=self._answer, args=(self._listener.accept()[0],), daemon=True
+                        target=self._answer_rank, args=(connection,), daemon=True
                     ).start()
                 except OSError:  # closed, or too many open files
                     self._closed.wait(RETRY_S)
 
-    def _answer(self, rank: socket.socket) -> None:
-        with rank, rank.makefile("rb") as stream, contextlib.suppress(OSError, ValueError):
+    def _answer_rank(self, connection: socket.socket) -> None:
+        """Read a rank's request, one line of JSON, and send a frame for each piece or an error."""
+        with (
+            connection,
+            connection.makefile("rb") as stream,
+            contextlib.suppress(OSError, ValueError),
+        ):
             folder, pieces = json.loads(stream.readline())
             try:
-                for frame in self._frames(
+                for frame in self._stream_frames(
                     ReshardCopies(folder, self._world_size), [tuple(piece) for piece in pieces]
                 ):
-                    rank.sendall(frame, socket.MSG_NOSIGNAL)
+                    connection.sendall(frame, socket.MSG_NOSIGNAL)
             except StateError as error:
-                rank.sendall(_error_frame(error), socket.MSG_NOSIGNAL)
+                connection.sendall(_build_error_frame(error), socket.MSG_NOSIGNAL)
 
-    def _frames(
-        self, kept: ReshardCopies, pieces: Sequence[PieceRange]
+    def _stream_frames(
+        self, copies: ReshardCopies, pieces: Sequence[PieceRange]
     ) -> Iterator[bytes | memoryview]:
+        """Yield the frames of the pieces in their order, each from the node that keeps its rank.
+
+        The first call asks all holders which old ranks they keep, and caches their summaries.
+        """
         with self._lock:
-            if kept not in self._homes:
-                self._homes[kept] = {
-                    rank: (holder, frame)
+            if copies not in self._locations:
+                self._locations[copies] = {
+                    rank: _OldRankLocation(holder, frame)
                     for holder in self._holders
-                    for rank, frame in self._patiently(partial(_summaries, kept), holder)
+                    for rank, frame in self._ask_with_retries(
+                        partial(_fetch_summaries, copies), holder
+                    )
                 }
-        homes = self._homes[kept]
-        missing = [rank for rank, *_ in pieces if rank not in homes]
+        locations = self._locations[copies]
+        missing = [rank for rank, *_ in pieces if rank not in locations]
         if missing:
             raise StateError(f"no node has the state of rank {missing[0]}")
-        for holder, run in groupby(
-            pieces, lambda piece: None if piece[1:] == SUMMARY else homes[piece[0]][0]
-        ):
-            if holder is None:
-                yield b"".join(homes[rank][1] for rank, *_ in run)
-            else:
-                yield from self._patiently(partial(_take, kept, list(run)[::-1]), holder)
 
-    def _patiently(
+        def find_holder(piece: PieceRange) -> PeerAddress | None:
+            """Return the node to ask for a piece, or None for a summary, which is cached."""
+            rank, *array_range = piece
+            return None if tuple(array_range) == SUMMARY else locations[rank].holder
+
+        for holder, run in groupby(pieces, find_holder):
+            if holder is None:
+                yield b"".join(locations[rank].summary_frame for rank, *_ in run)
+            else:
+                yield from self._ask_with_retries(
+                    partial(_fetch_frames, copies, deque(run)), holder
+                )
+
+    def _ask_with_retries(
         self, ask: Callable[[PeerChannel], Iterator[T]], holder: PeerAddress
     ) -> Iterator[T]:
-        """Ask again while the holder is unreachable.
+        """Connect to the holder and yield from ``ask``. Retry for UNREACHABLE_S if that breaks.
 
-        If its node is lost, the ranks should end for that reason, and not take the blame.
+        If the holder's node is lost, the ranks should end for that reason, and not take the blame.
         """
-        until = None
+        deadline = None
         while True:
             try:
                 with contextlib.closing(PeerChannel.open(holder)) as channel:
                     yield from ask(channel)
                 return
             except ConnectionError as error:
-                until = until or time.monotonic() + UNREACHABLE_S
-                if time.monotonic() > until or self._closed.wait(RETRY_S):
+                deadline = deadline or time.monotonic() + UNREACHABLE_S
+                if time.monotonic() > deadline or self._closed.wait(RETRY_S):
                     raise StateError(
                         f"the node at {holder.host} cannot be reached: {error}"
                     ) from error
 
 
-def _summaries(kept: ReshardCopies, channel: PeerChannel) -> Iterator[tuple[int, bytes]]:
+def _fetch_summaries(copies: ReshardCopies, channel: PeerChannel) -> Iterator[tuple[int, bytes]]:
     """Yield each old rank that a node keeps, with the frame of its summary."""
-    channel.send(kept)
+    channel.send(copies)
     ranks = channel.receive(HeldRanks).ranks
-    frames = _take(kept, [(rank, *SUMMARY) for rank in reversed(ranks)], channel)
+    frames = _fetch_frames(copies, deque((rank, *SUMMARY) for rank in ranks), channel)
     yield from zip(ranks, map(bytes, frames), strict=True)
 
 
-def _take(
-    kept: ReshardCopies, left: list[PieceRange], channel: PeerChannel
+def _fetch_frames(
+    copies: ReshardCopies, remaining: deque[PieceRange], channel: PeerChannel
 ) -> Iterator[memoryview]:
-    """Yield the frame of each piece in ``left``, from its end on, and remove that piece."""
-    channel.send(ReadPieces(kept, tuple(reversed(left))))
+    """Request the ``remaining`` pieces, and yield the frame of each: its header and its data.
+
+    Each piece is removed once it has arrived, so a retry continues with the next. All frames share
+    one buffer. Raises StateError if the holder reports an error.
+    """
+    channel.send(ReadPieces(copies, tuple(remaining)))
     buffer = memoryview(bytearray(FRAME.size))
-    while left:
-        head = channel.receive_bytes(FRAME.size)
-        is_error, size, _ = FRAME.unpack(head)
+    while remaining:
+        header = channel.receive_bytes(FRAME.size)
+        is_error, size, _ = FRAME.unpack(header)
         if FRAME.size + size > len(buffer):
             buffer = memoryview(bytearray(FRAME.size + size))
-        buffer[: FRAME.size] = head
+        buffer[: FRAME.size] = header
         data = buffer[FRAME.size : FRAME.size + size]
         channel.receive_into(data)
         if is_error:
             raise StateError(bytes(data).decode(errors="replace"))
-        left.pop()
+        remaining.popleft()
         yield buffer[: FRAME.size + size]

@@ -1,6 +1,9 @@
 """PURE: the rules of the rounds in which the agents of a job settle its safe step.
 ``keepstep.snapshot.writing.slot_rule`` has those of a rank.
 
+The safe step is the newest that all ranks have and keep. A rank's pending step is its first
+snapshot from the verdict's ``next`` on. Once all have the same, it is ``agreed``, and gets parity.
+
 The root sends a ``RoundRequest`` down the tree, and gets one ``RoundResponse`` for all nodes. So it
 decides only while every node is alive.
 
@@ -78,10 +81,11 @@ class RoundResponse:
 
 
 def oldest_usable_step(before: RoundVerdict | None, verdict: RoundVerdict, progress: int) -> int:
-    """Return the oldest pending step that a node may report.
+    """Return the oldest pending step that a node may report under a new verdict. 0 means any.
 
-    ``progress``: of its ranks, just after it gave them ``verdict``. Under the verdict ``before``, a
-    rank may just have decided to overwrite an older one, which was not its pending step then.
+    ``progress`` is the newest step of its ranks, just after it gave them ``verdict``. If that has
+    moved the pending steps forward, an older snapshot is not reliable. Under the verdict
+    ``before``, it was not pending, so its rank may just have decided to overwrite it.
     """
     return progress if before and before.first_pending < verdict.first_pending else 0
 
@@ -89,25 +93,32 @@ def oldest_usable_step(before: RoundVerdict | None, verdict: RoundVerdict, progr
 def collect_steps(
     ranks: Iterable[Sequence[SlotHeader]], verdict: RoundVerdict, oldest: int
 ) -> RoundResponse:
-    """Return a node's answer while the root collects.
+    """Return a node's answer while the root collects: the steps that all its ranks can offer.
 
-    ``ranks``: the headers of each rank's slots.
+    ``ranks`` has the headers of each rank's slots. Steps before ``oldest`` are left out.
     """
+    # A generation's first round may choose the restored step, which is safe but may lack parity.
+    may_choose_restored = verdict.next == verdict.safe
     answers = []
     for headers in ranks:
-        restored = {
+        steps = {
             header.step
             for header in headers
-            if header.complete and header.large and header.step == verdict.next == verdict.safe
+            if may_choose_restored
+            and header.complete
+            and header.large
+            and header.step == verdict.safe
         }
         pending = pending_step(headers, verdict)
-        steps = (restored | {pending}) if pending else restored
+        if pending:
+            steps.add(pending)
         usable = frozenset(step for step in steps if step >= oldest)
         answers.append(RoundResponse(waiting=not steps, steps=usable))
     return merge_responses(answers)
 
 
 def merge_responses(answers: Sequence[RoundResponse]) -> RoundResponse:
+    """Combine the answers of several ranks or nodes. Only the steps that all have remain."""
     steps = [answer.steps for answer in answers if answer.steps is not None]
     return RoundResponse(
         waiting=any(answer.waiting for answer in answers),
@@ -135,24 +146,26 @@ class RoundState:
 
         The first round may pick the restored step itself, because a new node lacks its parity.
         """
-        return cls(RoundRequest(generation, 1, RoundVerdict(restored, restored, max(1, restored))))
+        verdict = RoundVerdict(safe=restored, agreed=restored, next=max(1, restored))
+        return cls(RoundRequest(generation, number=1, verdict=verdict))
 
 
 def decide_round(root: RoundState, answer: RoundResponse, now: float) -> RoundState:
-    """Return the state after all nodes have answered ``root.call``."""
-    call = root.call
+    """Return the root's state, with its next request, after all nodes have answered the last."""
     verdict = root.call.verdict
-    if call.attempt:
+    is_protecting = root.call.attempt > 0
+    if is_protecting:
         return _decide_protecting(root, answer, now)
     if answer.waiting:
         return root
     if answer.steps:
-        root = _with_next_request(
-            replace(root, since=now), verdict=replace(verdict, agreed=max(answer.steps)), attempt=1
-        )
-        return root if now >= root.retry_at else _mark_safe(root, answer, protected=False)
-    if verdict.next == verdict.safe:  # some node lacks the restored step
+        agreed_verdict = replace(verdict, agreed=max(answer.steps))
+        root = _with_next_request(replace(root, since=now), verdict=agreed_verdict, attempt=1)
+        is_parity_paused = now < root.retry_at
+        return _mark_safe(root, answer, protected=False) if is_parity_paused else root
+    if verdict.next == verdict.safe:  # some node lacks the restored step, so wait for a new one
         return _with_next_request(root, verdict=replace(verdict, next=verdict.safe + 1))
+    # The ranks hold different steps, so aim at one that all of them have yet to reach.
     root = replace(root, misses=min(MAX_MISSES, root.misses + 1))
     return _with_next_request(
         root, verdict=replace(verdict, next=_choose_future_step(root, answer))
@@ -160,6 +173,7 @@ def decide_round(root: RoundState, answer: RoundResponse, now: float) -> RoundSt
 
 
 def _decide_protecting(root: RoundState, answer: RoundResponse, now: float) -> RoundState:
+    """Decide while the nodes compute the agreed step's parity: finish, wait, retry or give up."""
     if not answer.waiting and answer.problem is None:
         return _mark_safe(replace(root, problem=None, pause_s=0.0), answer, protected=True)
     if answer.waiting and now - root.since <= PATIENCE_S:
@@ -171,13 +185,15 @@ def _decide_protecting(root: RoundState, answer: RoundResponse, now: float) -> R
         "Check the network between the nodes"
     )
     verdict = root.call.verdict
-    # Only once: a bad slot would freeze the safe step.
+    # If a snapshot is damaged, drop the step and collect a later one. Do so only once in a row, or
+    # a bad slot would freeze the safe step.
     if answer.damaged and root.problem is None and verdict.agreed > verdict.safe:
         return _with_next_request(
             replace(root, problem=problem),
-            verdict=RoundVerdict(verdict.safe, verdict.safe, _choose_future_step(root, answer)),
+            verdict=replace(verdict, agreed=verdict.safe, next=_choose_future_step(root, answer)),
             attempt=0,
         )
+    # The step becomes safe without parity. Unless damage was the cause, so do the next for a while.
     pause_s = 0.0 if answer.damaged else min(RETRY_MAX_S, max(RETRY_S, 2 * root.pause_s))
     return _mark_safe(
         replace(root, problem=problem, pause_s=pause_s, retry_at=now + pause_s),
@@ -187,19 +203,22 @@ def _decide_protecting(root: RoundState, answer: RoundResponse, now: float) -> R
 
 
 def _mark_safe(root: RoundState, answer: RoundResponse, protected: bool) -> RoundState:
+    """Make the agreed step the safe one, and begin to collect the next.
+
+    ``protected`` says whether it has parity.
+    """
     step = root.call.verdict.agreed
-    is_restored = root.call.verdict.agreed == root.call.verdict.safe
+    is_restored_step = step == root.call.verdict.safe
     root = replace(root, misses=max(0.0, root.misses - FORGIVEN))
-    verdict = RoundVerdict(
-        step, step, step + 1 if is_restored else _choose_future_step(root, answer)
-    )
+    next_step = step + 1 if is_restored_step else _choose_future_step(root, answer)
+    verdict = RoundVerdict(safe=step, agreed=step, next=next_step)
     return _with_next_request(root, verdict=verdict, attempt=0, protected=step if protected else 0)
 
 
 def _choose_future_step(root: RoundState, answer: RoundResponse) -> int:
-    """Return a step that no rank finishes before it sees the verdict.
+    """Return a step that no rank should finish before it sees the new verdict.
 
-    The margin doubles with each miss after the first.
+    The margin is 0 at first. From the second recent round without a common step on, it doubles.
     """
     newest = max(answer.progress, root.call.verdict.next, root.call.verdict.agreed)
     margin = int(2**root.misses / 4)

@@ -1,8 +1,8 @@
 """One agent's part in the rounds of a generation: threads and connections around ``round_rules``.
 
-Nothing happens until a rank rings with a large snapshot. That news climbs the tree, and the root
-then keeps one call open. A node holds its answer back until it has something to say, so a round
-costs a few messages, and no node polls.
+Nothing happens until a rank takes a large snapshot and rings the bell, a named pipe. That news
+climbs the tree, and the root then keeps one call open. A node holds its answer back until it has
+something to say, so a round costs a few messages, and no node polls.
 """
 
 from __future__ import annotations
@@ -89,42 +89,48 @@ class RoundRunner:
     def __init__(
         self,
         shm: Path,
-        seat: RoundPosition,
+        position: RoundPosition,
         parity: ParityWriter | None,
         progress: Callable[[], int],
         warn: Callable[[str], None],
     ) -> None:
         self._shm = shm
-        self._seat = seat
+        self._position = position
         self._parity = parity
-        self._progress = progress
+        self._get_finished_step = progress
         self._warn = warn
         self._files = RoundFiles(shm)
-        self.call: RoundRequest | None = None  # the newest one
-        self._oldest = 0  # pending step that counts for it
-        self._news = threading.Condition()
-        # A parent that has lost patience calls again on a new connection.
+        self.call: RoundRequest | None = None  # the newest request that this node has acted on
+        self._oldest_usable_step = 0  # older pending steps do not count for that request
+        self._changed = threading.Condition()
+        # One answer at a time: a parent that has lost patience calls again on a new connection.
         self._answering = threading.Lock()
         self._ended = threading.Event()
         self._channels: dict[PeerAddress, PeerChannel] = {}
-        self._protection: Future[None] | None = None  # of ``call.verdict.agreed``
+        self._parity_write: Future[None] | None = None  # of ``call.verdict.agreed``
         # The parity of a step that the root has given up may still be running.
         self._protecting = threading.Lock()
-        self._held: list[int] = []  # steps that are being sent to a copy holder
+        self._held_steps: list[int] = []  # steps that are being sent to a copy holder
         self._bell = self._files.install_bell()
-        if any(header.complete and header.large for slots in self._headers() for header in slots):
-            # Ranks must hold the restored step.
-            self._files.publish(RoundState.first(seat.generation, seat.restored).call.verdict)
-            self._files.ring()  # it may lack parity
-        start_thread(self._listen)
+        if any(
+            header.complete and header.large
+            for slots in self._read_slot_headers()
+            for header in slots
+        ):
+            # The restored state is large, so the ranks must hold it until a newer step is safe.
+            self._files.publish(
+                RoundState.first(position.generation, position.restored).call.verdict
+            )
+            self._files.ring()  # begin the rounds now, because that step may lack parity
+        start_thread(self._listen_to_bell)
 
     def end(self) -> None:
         """Give no more verdicts, and write no more parity."""
-        with self._news:
+        with self._changed:
             if not self._ended.is_set():
                 self._ended.set()
-                os.write(self._bell, b"!")
-            self._news.notify_all()
+                os.write(self._bell, b"!")  # wakes the thread that listens to it
+            self._changed.notify_all()
         for channel in list(self._channels.values()):
             channel.interrupt()
         if self._parity:
@@ -132,19 +138,20 @@ class RoundRunner:
 
     @contextlib.contextmanager
     def holding(self) -> Iterator[int]:
-        """On a single node, yield the agreed step, and let no later one become safe meanwhile.
+        """Yield the agreed step, or 0, and let no later step become safe until the block ends.
 
-        So ranks keep it. 0: there is none.
+        So the ranks keep that step while it is sent to a copy holder. This is for a job on one
+        node.
         """
-        with self._news:
+        with self._changed:
             step = self.call.verdict.agreed if self.call else 0
-            self._held.append(step)
+            self._held_steps.append(step)
         try:
             yield step
         finally:
-            with self._news:
-                self._held.remove(step)
-                self._news.notify_all()
+            with self._changed:
+                self._held_steps.remove(step)
+                self._changed.notify_all()
 
     def list_files(self) -> list[Path]:
         """Return the files that must exist."""
@@ -152,64 +159,75 @@ class RoundRunner:
         return [files.bell(), files.verdict()] if self.call else [files.bell()]
 
     def recreate_files(self) -> None:
-        """Undo a cleaning. The next round writes new parity. Raises OSError."""
-        with self._news:
+        """Recreate the verdict and the bell after a cleaner has removed them. Raises OSError.
+
+        The next round writes new parity.
+        """
+        with self._changed:
             if self.call:
                 self._files.publish(self.call.verdict)
             if not self._files.has_bell:
                 with (
-                    closing_fd(self._files.install_bell()) as new,
-                    closing_fd(os.dup(self._bell)) as old,
+                    closing_fd(self._files.install_bell()) as new_bell,
+                    closing_fd(os.dup(self._bell)) as old_bell,
                 ):
-                    os.dup2(new, self._bell, inheritable=False)
-                    os.write(old, NO_RING)
+                    # Give the new pipe the old number, and wake the thread that waits on the old.
+                    os.dup2(new_bell, self._bell, inheritable=False)
+                    os.write(old_bell, NO_RING)
 
-    def _listen(self) -> None:
-        running = None
+    def _listen_to_bell(self) -> None:
+        """Wake the waiting answers at each ring of the bell. The first one starts the rounds."""
+        rounds_thread = None
         while rings := os.read(self._bell, 4096):
-            with self._news:
+            with self._changed:
                 if self._ended.is_set():
                     os.close(self._bell)
                     return
-                self._news.notify_all()
-            if rings != NO_RING and running is None:
-                is_root = self._seat.parent is None
-                running = start_thread(self._lead if is_root else self._ask_parent)
+                self._changed.notify_all()
+            if rings != NO_RING and rounds_thread is None:
+                is_root = self._position.parent is None
+                rounds_thread = start_thread(self._lead if is_root else self._ask_parent)
 
     def _ask_parent(self) -> None:
-        assert self._seat.parent is not None
+        """Keep asking the parent to begin the rounds, until the first request arrives."""
+        assert self._position.parent is not None
         while self.call is None and not self._ended.is_set():
             with (
                 contextlib.suppress(ConnectionError),
-                contextlib.closing(PeerChannel.open(self._seat.parent, SILENCE_S)) as channel,
+                contextlib.closing(PeerChannel.open(self._position.parent, SILENCE_S)) as channel,
             ):
-                channel.send(BeginRounds(self._seat.generation))
+                channel.send(BeginRounds(self._position.generation))
             self._ended.wait(HOLD_S / 4)
 
     def begin(self, request: BeginRounds) -> None:
-        if request.generation == self._seat.generation and not self._ended.is_set():
+        """Treat a child's request for rounds like a ring of one of this node's ranks."""
+        if request.generation == self._position.generation and not self._ended.is_set():
             self._files.ring()
 
     def _lead(self) -> None:
-        root = RoundState.first(self._seat.generation, self._seat.restored)
+        """As the root, ask all nodes and decide, again and again, until the generation ends.
+
+        It warns once about each kind of problem.
+        """
+        state = RoundState.first(self._position.generation, self._position.restored)
         answered_at = time.monotonic()
-        warned = set[str]()
+        given_warnings = set[str]()
         while not self._ended.is_set():
             try:
-                answer = self.answer(root.call)
+                answer = self.answer(state.call)
             except StateError as error:
-                if time.monotonic() - answered_at > STUCK_S and STUCK not in warned:
-                    warned.add(STUCK)
+                if time.monotonic() - answered_at > STUCK_S and STUCK not in given_warnings:
+                    given_warnings.add(STUCK)
                     self._warn(STUCK.format(STUCK_S, error))
                 self._ended.wait(PAUSE_S)
                 continue
             answered_at = time.monotonic()
-            root = decide_round(root, answer, answered_at)
+            state = decide_round(state, answer, answered_at)
             # One damaged snapshot must not use up the warning for a lasting problem.
-            cause = "paused" if root.pause_s else "damaged"
-            if root.problem and cause not in warned:
-                warned.add(cause)
-                self._warn(UNPROTECTED.format(root.problem))
+            cause = "paused" if state.pause_s else "damaged"
+            if state.problem and cause not in given_warnings:
+                given_warnings.add(cause)
+                self._warn(UNPROTECTED.format(state.problem))
 
     def answer(self, call: RoundRequest) -> RoundResponse:
         """Act on ``call``, and return the answer of this node and all below it.
@@ -217,60 +235,66 @@ class RoundRunner:
         Raises StateError if one of them gives none.
         """
         with self._answering:
-            if call.generation != self._seat.generation or (
-                self.call and call.number < self.call.number
-            ):
+            is_superseded = self.call is not None and call.number < self.call.number
+            if call.generation != self._position.generation or is_superseded:
                 raise StateError(
                     f"call {call.number} of generation {call.generation} is out of date"
                 )
             try:
-                for child in self._seat.children:
+                for child in self._position.children:
                     if child not in self._channels:
                         self._channels[child] = PeerChannel.open(child, SILENCE_S)
                     self._channels[child].send(call)
-                answers = [self._own_answer(call)]
-                for child in self._seat.children:
+                answers = [self._await_own_answer(call)]
+                for child in self._position.children:
                     answers.append(self._channels[child].receive(RoundResponse))
             except (OSError, StateError) as error:
+                # Answers may still be on their way, so the next call needs new connections.
                 while self._channels:
-                    self._channels.popitem()[1].close()
+                    _, channel = self._channels.popitem()
+                    channel.close()
                 raise StateError(str(error)) from error
-            return merge_responses([*answers, RoundResponse(progress=self._progress())])
+            return merge_responses([*answers, RoundResponse(progress=self._get_finished_step())])
 
-    def _own_answer(self, call: RoundRequest) -> RoundResponse:
+    def _await_own_answer(self, call: RoundRequest) -> RoundResponse:
+        """Act on a request, and return this node's answer once it has one, or after HOLD_S."""
         if call != self.call:
-            self._follow(call)
-        with self._news:
-            self._news.wait_for(
-                lambda: self._ended.is_set() or not self._look(call).waiting, HOLD_S
+            self._apply_request(call)
+        with self._changed:
+            self._changed.wait_for(
+                lambda: self._ended.is_set() or not self._build_own_answer(call).waiting, HOLD_S
             )
             self._refuse_if_ended()
-        return self._look(call)
+        return self._build_own_answer(call)
 
     def _refuse_if_ended(self) -> None:
         if self._ended.is_set():
-            raise StateError(f"generation {self._seat.generation} has ended")
+            raise StateError(f"generation {self._position.generation} has ended")
 
-    def _follow(self, call: RoundRequest) -> None:
-        """Raises OSError, StateError."""
-        with self._news:
+    def _apply_request(self, call: RoundRequest) -> None:
+        """Give the ranks the verdict of a new request, and start the parity if it asks for that.
+
+        Raises OSError, StateError.
+        """
+        with self._changed:
             self._refuse_if_ended()
             self._files.publish(call.verdict)
-            self._oldest = oldest_usable_step(
-                self.call.verdict if self.call else None, call.verdict, self._progress()
+            previous_verdict = self.call.verdict if self.call else None
+            self._oldest_usable_step = oldest_usable_step(
+                previous_verdict, call.verdict, self._get_finished_step()
             )
-            if self._parity and not call.attempt:
-                self._protection = None
-                self._parity.keep(call.parity_steps)
-            elif self._parity and (
-                self._protection is None
-                or (self._protection.done() and self._protection.exception())
-            ):
-                self._protection = start_thread(self._protect, self._parity, call)
-                self._protection.add_done_callback(self._wake)
+            if self._parity:
+                write = self._parity_write
+                if not call.attempt:  # the root collects
+                    self._parity_write = None
+                    self._parity.keep(call.parity_steps)
+                elif write is None or (write.done() and write.exception()):  # first try, or a retry
+                    self._parity_write = start_thread(self._write_parity, self._parity, call)
+                    self._parity_write.add_done_callback(self._wake)
             self.call = call
 
-    def _protect(self, parity: ParityWriter, call: RoundRequest) -> None:
+    def _write_parity(self, parity: ParityWriter, call: RoundRequest) -> None:
+        """Write the parity of the agreed step, after a pause if this is a retry."""
         self._ended.wait(RETRY_PARITY_S if call.attempt > 1 else 0)
         with self._protecting:
             parity.free_removed()
@@ -278,48 +302,54 @@ class RoundRunner:
             parity.protect(call.verdict.agreed)
 
     def _check_capacity(self, step: int) -> None:
-        """Count both steps of parity before the first is written.
+        """Raise an error unless the parity of two steps fits into memory, before any is written.
 
         We assume that the group's other nodes have as much state as this one.
         """
-        ours = [
+        headers = [
             header
-            for slots in self._headers()
+            for slots in self._read_slot_headers()
             for header in slots
             if header.complete and header.step == step
         ]
-        held = sum(
-            file.stat().st_size
-            for file in self._shm.glob(NodeFiles(self._shm).parity("*", "*").name)
-        )
-        more = 2 * sum(header.own_bytes for header in ours) // self._seat.stripes - held
-        if more > held // 2:
-            check_parity_capacity(self._shm, {header.rank: header.end for header in ours}, more)
+        parity_files = self._shm.glob(NodeFiles(self._shm).parity("*", "*").name)
+        allocated_bytes = sum(file.stat().st_size for file in parity_files)
+        needed_bytes = 2 * sum(header.own_bytes for header in headers) // self._position.stripes
+        missing_bytes = needed_bytes - allocated_bytes
+        if missing_bytes > allocated_bytes // 2:  # each file checks for a small growth itself
+            slot_bytes = {header.rank: header.end for header in headers}
+            check_parity_capacity(self._shm, slot_bytes, missing_bytes)
 
     def _wake(self, _: object) -> None:
-        with self._news:
-            self._news.notify_all()
+        with self._changed:
+            self._changed.notify_all()
 
-    def _look(self, call: RoundRequest) -> RoundResponse:
-        if not call.attempt:
-            return collect_steps(self._headers(), call.verdict, self._oldest)
-        if self._parity is None:
+    def _build_own_answer(self, call: RoundRequest) -> RoundResponse:
+        """Return this node's answer to a request as things stand, which may be to ask again."""
+        if not call.attempt:  # the root collects
+            return collect_steps(self._read_slot_headers(), call.verdict, self._oldest_usable_step)
+        if self._parity is None:  # a single node waits only while its safe step is being copied
             is_advancing = 0 < call.verdict.safe < call.verdict.agreed
-            return RoundResponse(waiting=is_advancing and call.verdict.safe in self._held)
-        protection = self._protection
-        if protection is None or not protection.done():
+            return RoundResponse(waiting=is_advancing and call.verdict.safe in self._held_steps)
+        write = self._parity_write
+        if write is None or not write.done():
             return RoundResponse(waiting=True)
-        error = protection.exception()
+        error = write.exception()
         return RoundResponse(
             problem=(str(error) or type(error).__name__) if error else None,
             damaged=isinstance(error, DamagedStripeError),
         )
 
-    def _headers(self) -> list[list[SlotHeader]]:
-        seat = self._seat
+    def _read_slot_headers(self) -> list[list[SlotHeader]]:
+        """Return the headers of each rank's slots, except those from another number of ranks."""
+        position = self._position
         return [
-            [h for *_, h in iter_headers(self._shm, [rank]) if h.world_size == seat.world_size]
-            for rank in seat.ranks
+            [
+                header
+                for *_, header in iter_headers(self._shm, [rank])
+                if header.world_size == position.world_size
+            ]
+            for rank in position.ranks
         ]
 
 

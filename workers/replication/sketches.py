@@ -1,5 +1,6 @@
-"""The sketches in a node's memory: list those that a restart can use, and hand them to the node
-that takes over a rank.
+"""Lists the sketches in a node's memory, and hands them to the node that takes over a rank.
+
+A sketch is a rank's summary of the step after a snapshot. A resume repeats that step and compares.
 """
 
 from __future__ import annotations
@@ -55,28 +56,32 @@ def list_sketches(shm: Path, ranks: Iterable[int]) -> tuple[SketchHeader, ...]:
 
     Of those that differ only in their step's duration, return one.
     """
-    headers = (header for rank in ranks for header in _usable_headers(shm, rank))
-    return tuple(
-        {(h.base_step, h.step, h.world_size, h.last_verification): h for h in headers}.values()
-    )
+    headers = (header for rank in ranks for header in _iter_usable_headers(shm, rank))
+    distinct = {
+        (header.base_step, header.step, header.world_size, header.last_verification): header
+        for header in headers
+    }
+    return tuple(distinct.values())
 
 
-def _usable_headers(shm: Path, rank: int) -> Iterator[SketchHeader]:
-    """Leave out sketches whose snapshot is gone, and those of a stage that has ended: the script
-    may not enter it again.
+def _iter_usable_headers(shm: Path, rank: int) -> Iterator[SketchHeader]:
+    """Yield the headers of a rank's sketches, if their snapshots are still in memory.
+
+    A script may run several trainings, or stages. Sketches of one that has ended are left out,
+    because the script may not enter it again.
     """
     try:
         stage = read_rank_json(NodeFiles(shm).stages(rank), _StageBoundary)
-        # A stopped stage continues.
-        boundary = stage.step if stage.stopped_from is None else stage.stopped_from
+        # A stage that was only stopped will continue, so its sketches still count.
+        first_usable_step = stage.step if stage.stopped_from is None else stage.stopped_from
     except (OSError, ValueError):
-        boundary = 0
-    for step, sketch in read_sketches(shm, rank).items():
+        first_usable_step = 0
+    for base_step, sketch in read_sketches(shm, rank).items():
         with contextlib.suppress(StateError, OSError):
             snapshot = MemorySource(shm).header(
-                SectionAddress(step, sketch.header.world_size, rank, SectionKind.OWN)
+                SectionAddress(base_step, sketch.header.world_size, rank, SectionKind.OWN)
             )
-            if step >= boundary and snapshot.generation == sketch.header.generation:
+            if base_step >= first_usable_step and snapshot.generation == sketch.header.generation:
                 yield sketch.header
 
 

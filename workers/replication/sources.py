@@ -68,9 +68,10 @@ def section_size(header: SlotHeader, part: SectionKind) -> int:
 def list_extents(
     header: SlotHeader, part: SectionKind, start: int, size: int
 ) -> list[tuple[int, int]]:
-    """Return (offset, size) of each piece of a slot file that holds the range.
+    """Return where a range of a part's bytes lies in a slot file, as (offset, size) of each piece.
 
-    Raises StateError if it is outside the part.
+    The part's image and description are separate sections of the file, so a range may have two
+    pieces. Raises StateError if it is outside the part.
     """
     if not 0 <= start <= start + size <= section_size(header, part):
         raise StateError(
@@ -78,12 +79,14 @@ def list_extents(
             f"{start + size}"
         )
     extents = []
+    bytes_before = 0  # of the part, before this section
     for section in header.sections(part):
-        length = section.stop - section.start
-        count = min(start + size, length) - max(start, 0)
-        if count > 0:
-            extents.append((section.start + max(start, 0), count))
-        start -= length
+        section_bytes = section.stop - section.start
+        start_in_section = max(start - bytes_before, 0)
+        end_in_section = min(start + size - bytes_before, section_bytes)
+        if end_in_section > start_in_section:
+            extents.append((section.start + start_in_section, end_in_section - start_in_section))
+        bytes_before += section_bytes
     return extents
 
 
@@ -99,27 +102,31 @@ class MemorySource:
 
     @contextlib.contextmanager
     def read(self, address: SectionAddress, start: int, size: int) -> Iterator[BufferFiller]:
+        """Yield a function that fills buffers with the next bytes of a range of the part."""
         with self.opened(address) as (file, header):
-            pieces = list_extents(header, address.part, start, size)
+            unread_extents = list_extents(header, address.part, start, size)
 
             def fill(target: memoryview) -> None:
                 while target:
-                    offset, left = pieces.pop(0)
-                    count = os.preadv(file, [target[:left]], offset)
+                    offset, extent_bytes = unread_extents.pop(0)
+                    count = os.preadv(file, [target[:extent_bytes]], offset)
                     if not count:
                         raise StateError(
                             f"the snapshot of rank {address.rank} at step {address.step} was "
                             "truncated"
                         )
-                    if count < left:
-                        pieces.insert(0, (offset + count, left - count))
+                    if count < extent_bytes:
+                        unread_extents.insert(0, (offset + count, extent_bytes - count))
                     target = target[count:]
 
             yield fill
 
     @contextlib.contextmanager
     def opened(self, address: SectionAddress) -> Iterator[tuple[int, SlotHeader]]:
-        """Yield the open file that has the part, and its header."""
+        """Yield the descriptor and header of the slot or copy that has the part.
+
+        Raises StateError if there is none.
+        """
         states = (COMPLETE, OWN_ONLY) if address.part is SectionKind.OWN else (COMPLETE,)
         wanted = (address.step, address.world_size, address.rank)
         slots = [slot_path(self.shm, address.rank, slot) for slot in range(SLOTS)]
@@ -168,7 +175,7 @@ class PeerSource:
 
     def header(self, address: SectionAddress) -> SlotHeader:
         with contextlib.closing(PeerChannel.open(self.peer)) as channel:
-            channel.send(ReadRange(address, 0, 0))
+            channel.send(ReadRange(address, start=0, size=0))
             return channel.receive(SnapshotFound).header
 
     @contextlib.contextmanager
@@ -203,14 +210,14 @@ def serve_snapshots(port: PeerServer, memory: MemorySource) -> None:
 
     def answer(request: ReadRange, channel: PeerChannel) -> None:
         with memory.opened(request.address) as (file, header):
-            pieces = list_extents(header, request.address.part, request.start, request.size)
-            # A broken stream would be retried.
-            if any(offset + size > os.fstat(file).st_size for offset, size in pieces):
+            extents = list_extents(header, request.address.part, request.start, request.size)
+            # Refuse before sending. A stream that broke off would only make the reader retry.
+            if any(offset + size > os.fstat(file).st_size for offset, size in extents):
                 raise StateError(
                     f"the snapshot of rank {header.rank} at step {header.step} was truncated"
                 )
             channel.send(SnapshotFound(header))
-            for offset, size in pieces:
+            for offset, size in extents:
                 channel.send_file(file, offset, size)
 
     port.handle(ReadRange, answer)

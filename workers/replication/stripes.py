@@ -40,6 +40,7 @@ class ParityStripe:
 
     @property
     def rows(self) -> int:
+        """The number of blocks in this stripe."""
         return len(range(self.start(0), self.header.own_arrays, self.count * BLOCK))
 
     def start(self, row: int) -> int:
@@ -51,9 +52,12 @@ class ParityStripe:
         return max(0, min(BLOCK, self.header.own_arrays - self.start(row)))
 
     def checksum(self, row: int, description: bytes) -> bytes:
-        """Return the checksum of a row's block; nothing after the end of the image."""
-        at = self.start(row) // BLOCK * SUM
-        return description[at : at + SUM] if self.size(row) else b""
+        """Return the checksum of a row's block, or no bytes if the image ends before it.
+
+        The snapshot's ``description`` begins with the checksums of all blocks.
+        """
+        offset = self.start(row) // BLOCK * SUM
+        return description[offset : offset + SUM] if self.size(row) else b""
 
 
 @dataclass(frozen=True)
@@ -77,7 +81,7 @@ def serve_stripes(port: PeerServer, memory: MemorySource) -> None:
         if not request.urgent:
             lower_thread_priority()
         with memory.opened(stripe.address) as (file, header):
-            blocks = [
+            blocks = [  # each lies within the image, and so is a single extent
                 list_extents(header, SectionKind.OWN, stripe.start(row), stripe.size(row))[0]
                 for row in request.rows
                 if stripe.size(row)

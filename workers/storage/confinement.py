@@ -25,25 +25,27 @@ from workers.system.file_rights import FileUser, file_rights_of, has_chosen_righ
 
 # Takes a job's id. Returns None if the job has no Unix user. Raises OSError.
 UserLookup = Callable[[str], FileUser | None]
-_lookups: list[UserLookup] = []
+_user_lookups: list[UserLookup] = []
 
 
 class Untrusted(StateError, OSError):
-    """A file that KeepStep refuses to open: a job could leave links that lead anywhere, and pipes
-    or devices that never answer.
+    """A file that KeepStep refuses to open.
+
+    A job could leave links that lead anywhere, and pipes or devices that never answer.
     """
 
 
 @contextlib.contextmanager
 def acting_as_job_users(lookup: UserLookup) -> Iterator[None]:
-    """Make all threads of this process enter each job's folder as that job's user, so that no
-    caller can forget it.
+    """Make all threads of this process enter each job's folder as that job's user.
+
+    It holds for the whole process, so that no caller can forget it.
     """
-    _lookups.append(lookup)
+    _user_lookups.append(lookup)
     try:
         yield
     finally:
-        _lookups.remove(lookup)
+        _user_lookups.remove(lookup)
 
 
 def find_root(path: Path) -> Path | None:
@@ -64,10 +66,11 @@ def enter_folder(root: Path, path: Path, *, cross_mounts: bool) -> Iterator[int]
         mount = None if cross_mounts else mount_id(current)
         for depth, name in enumerate(path.relative_to(root).parts):
             with _checked_handle(current, name, path, stat.S_IFDIR, mount) as folder:
+                # This is the job's own folder, so from here on we use the rights of its user.
                 if depth == 0 and re.fullmatch(JOB, name):
                     user = _choose_user(root / name, os.fstat(current), os.fstat(folder).st_uid)
                     rights.enter_context(file_rights_of(user))
-                os.dup2(folder, current, inheritable=False)
+                os.dup2(folder, current, inheritable=False)  # move ``current`` one level down
         yield current
 
 
@@ -77,6 +80,7 @@ def open_plain_file(folder: int, path: Path, flags: int, *, cross_mounts: bool) 
     Raises Untrusted, OSError.
     """
     if flags & os.O_CREAT:
+        # An exclusive creation follows no link. If the name exists, we check it first.
         with contextlib.suppress(FileExistsError):
             return os.open(path.name, flags | os.O_EXCL, 0o666, dir_fd=folder)
     mount = None if cross_mounts else mount_id(folder)
@@ -93,8 +97,9 @@ def open_plain_file(folder: int, path: Path, flags: int, *, cross_mounts: bool) 
 def _checked_handle(
     folder: int, name: str, path: Path, file_type: int, mount: int | None
 ) -> Iterator[int]:
-    """Yield a handle of ``name`` on the way to ``path``, if it has this type and is on
-    this mount.
+    """Yield a handle of the entry ``name`` in ``folder``, on the way to ``path``.
+
+    Raises Untrusted unless it has this ``file_type`` and is on ``mount``. None allows any mount.
     """
     if name == "..":
         raise Untrusted(f"{path} leads out of the job's folder")
@@ -119,17 +124,18 @@ def _checked_handle(
 def _choose_user(job_folder: Path, parent: os.stat_result, owner: int) -> FileUser | None:
     """Return whose rights we need in a job's folder that belongs to ``owner``; None for our own.
 
-    Raises OSError.
+    ``parent`` is the status of the folder above it. Raises OSError.
     """
-    if not _lookups or has_chosen_rights():
+    if not _user_lookups or has_chosen_rights():
         return None
     many_can_rename = bool(parent.st_mode & 0o022) and not parent.st_mode & stat.S_ISVTX
-    if owner == parent.st_uid == os.geteuid() and not many_can_rename:
+    both_are_ours = owner == parent.st_uid == os.geteuid()
+    if both_are_ours and not many_can_rename:
         return None
-    user = _lookups[-1](job_folder.name)
+    user = _user_lookups[-1](job_folder.name)
     if user is None or user.uid == owner:
         return user
-    # The job may have given its id to someone else's folder.
+    # If the job can rename folders here, it may have given its id to someone else's folder.
     if many_can_rename or parent.st_uid == user.uid:
         remedy = (
             f"If it really is this job's folder, an admin can run `chown -R {user.uid}` on it. "

@@ -71,17 +71,13 @@ def open_folder(url: str) -> LocalFolder | RemoteFolder:
 
 
 def find_url_problem(url: str) -> str | None:
-    """Return why ``url`` cannot be a folder, with the remedy; None if this machine sees
-    no problem.
-    """
+    """Return why ``url`` cannot be a folder, with the remedy; None if we see no problem here."""
     path = local_path(url)
     if path is not None:
-        existing = next((p for p in (path, *path.parents) if p.exists()), path)
-        return (
-            None
-            if existing.is_dir()
-            else f"{existing} is a file, so {path} cannot be a folder; choose another path"
-        )
+        existing = next((place for place in (path, *path.parents) if place.exists()), path)
+        if existing.is_dir():
+            return None
+        return f"{existing} is a file, so {path} cannot be a folder; choose another path"
     import fsspec
 
     try:
@@ -103,10 +99,10 @@ class StoredFile:
 
 
 class LocalFolder:
-    """A folder on a file system of this machine.
+    """A folder on a file system of this machine. All methods raise Untrusted and OSError.
 
-    ``root``: a job controls all below it; by default, the path above a job's folder. A ``name`` is
-    that of one entry, never a path. All methods raise Untrusted and OSError.
+    A job controls all below ``root``, so we follow no link and cross no mount there. By default,
+    that is the path above a job's folder. A ``name`` is that of one entry, never a path.
     """
 
     def __init__(self, path: Path, root: Path | None = None, *, cross_mounts: bool = False) -> None:
@@ -119,7 +115,8 @@ class LocalFolder:
 
     def child(self, name: str) -> LocalFolder:
         path = self._path / name
-        if self._cross_mounts and find_root(path) is not None:
+        enters_job_folder = self._cross_mounts and find_root(path) is not None
+        if enters_job_folder:  # from here on, the strict rules apply
             return LocalFolder(path)
         return LocalFolder(path, self._root, cross_mounts=self._cross_mounts)
 
@@ -129,8 +126,9 @@ class LocalFolder:
         return LocalFolder(self._path.parent, self._root, cross_mounts=self._cross_mounts)
 
     def entered(self) -> contextlib.AbstractContextManager[int]:
-        """Return a context with a handle for ``dir_fd``, in which this thread has only the job's
-        rights.
+        """Return a context that yields a handle of the folder, for use as ``dir_fd``.
+
+        Inside it, this thread has only the job's rights.
         """
         return enter_folder(self._root, self._path, cross_mounts=self._cross_mounts)
 
@@ -142,7 +140,7 @@ class LocalFolder:
     def make(self) -> None:
         """Make the folder and its missing parents. Raises Untrusted, OSError."""
         with contextlib.suppress(FileNotFoundError), self.entered():
-            return
+            return  # it exists
         if self._path == self._root:
             make_storage_folder(self._path)
             return
@@ -153,22 +151,21 @@ class LocalFolder:
 
     def folders(self) -> list[str]:
         """Return the names of its subfolders; empty if it does not exist."""
-        return sorted(self._list_names(self._budget(), only_folders=True))
+        return sorted(self._list_names(self._make_listing_budget(), only_folders=True))
 
     def files(self) -> list[StoredFile]:
         """Return its plain files; empty if it does not exist."""
         return [
             StoredFile(name, info.st_size, info.st_ino)
-            for name, info in self.entries(self._budget())
+            for name, info in self.entries(self._make_listing_budget())
             if stat.S_ISREG(info.st_mode)
         ]
 
-    def _budget(self) -> MemoryBudget:
-        return (
-            MemoryBudget(self.url, LISTING_BYTES)
-            if find_root(self._path)
-            else MemoryBudget(self.url)
-        )
+    def _make_listing_budget(self) -> MemoryBudget:
+        """Limit the memory of a listing inside a job's folder, because the job can fill that."""
+        if find_root(self._path):
+            return MemoryBudget(self.url, LISTING_BYTES)
+        return MemoryBudget(self.url)
 
     def entries(self, budget: MemoryBudget) -> Iterator[tuple[str, os.stat_result]]:
         """Yield all that it contains, without following links; nothing if it does not exist."""
@@ -190,12 +187,12 @@ class LocalFolder:
         return names
 
     def _stat_all(self, names: list[str]) -> dict[str, os.stat_result]:
-        found = {}
+        info_by_name = {}
         with contextlib.suppress(FileNotFoundError), self.entered() as folder:
             for name in names:
                 with contextlib.suppress(FileNotFoundError):  # renamed since it was listed
-                    found[name] = os.stat(name, dir_fd=folder, follow_symlinks=False)
-        return found
+                    info_by_name[name] = os.stat(name, dir_fd=folder, follow_symlinks=False)
+        return info_by_name
 
     def size(self, name: str) -> int | None:
         """Return the size of a file, or of a link itself; None if the name does not exist."""
@@ -224,7 +221,8 @@ class LocalFolder:
             )
         info = os.fstat(file.fileno())
         usage = os.fstatvfs(file.fileno())
-        if info.st_size > usage.f_blocks * usage.f_frsize > 0:
+        disk_bytes = usage.f_blocks * usage.f_frsize  # 0 if the file system reports no size
+        if 0 < disk_bytes < info.st_size:  # only a sparse file can be that large
             file.close()
             raise Untrusted(
                 f"{self._path / name} claims {info.st_size} bytes, more than its file system holds"
@@ -236,12 +234,16 @@ class LocalFolder:
 
         Of several writers, the first wins. Raises like ``write``.
         """
-        self.write(new := f".{name}.{uuid.uuid4().hex}.part", [data])
+        part_name = f".{name}.{uuid.uuid4().hex}.part"
+        self.write(part_name, [data])
         try:
+            # Unlike a rename, a hard link fails if the name exists.
             with self.entered() as folder, contextlib.suppress(FileExistsError):
-                os.link(new, name, src_dir_fd=folder, dst_dir_fd=folder, follow_symlinks=False)
+                os.link(
+                    part_name, name, src_dir_fd=folder, dst_dir_fd=folder, follow_symlinks=False
+                )
         finally:
-            self.remove(new)
+            self.remove(part_name)
 
     def write(
         self, name: str, chunks: Iterable[bytes | memoryview], *, make_folder: bool = True
@@ -252,7 +254,7 @@ class LocalFolder:
         remains.
         """
         self._check_name(name)
-        is_new = make_folder and not self.exists()
+        is_new_folder = make_folder and not self.exists()
         part_name = f".{name[:50]}.{uuid.uuid4().hex}.part"  # names end at 255 bytes
         digest = xxhash.xxh3_64()
         size = 0
@@ -260,10 +262,10 @@ class LocalFolder:
             if make_folder:
                 self.make()
             with self.entered() as folder:
-                with open(_create(part_name, folder), "wb", buffering=0) as file:
+                with open(_create_exclusively(part_name, folder), "wb", buffering=0) as file:
                     for chunk in chunks:
-                        # First, because it pages in a mapped snapshot, whose faults make writes
-                        # much slower.
+                        # Hash first: that pages in a mapped snapshot, whose faults would make the
+                        # write much slower.
                         digest.update(chunk)
                         _write_all(file, chunk)
                         size += len(chunk)
@@ -271,18 +273,21 @@ class LocalFolder:
                 os.replace(part_name, name, src_dir_fd=folder, dst_dir_fd=folder)
                 sync_folder(descriptor_path(folder))
         except OSError as error:
-            why = _why_full(self._path, error)  # while the partial file still takes its space
+            why_full = _explain_full_disk(
+                self._path, error
+            )  # while the partial file still takes its space
             with contextlib.suppress(OSError):
                 self.remove(part_name)
-            if why is not None:
+            if why_full is not None:
                 raise StorageFull(
-                    f"DISK_FULL: only {size} bytes of {self._path / name} could be written; {why}"
+                    f"DISK_FULL: only {size} bytes of {self._path / name} could be written; "
+                    f"{why_full}"
                 ) from error
             raise
         except BaseException:
             self.remove(part_name)
             raise
-        if is_new:
+        if is_new_folder:
             with self._parent().entered() as parent:
                 sync_folder(descriptor_path(parent))
         return size, digest.hexdigest()
@@ -310,10 +315,9 @@ class LocalFolder:
             )
 
     def remove_all(self) -> None:
-        """Remove the folder and its contents as far as possible, but nothing behind links or
-        mounts.
+        """Remove the folder and its contents as far as possible.
 
-        ``exists`` says whether it worked.
+        It removes nothing behind links or mounts. ``exists`` says whether it worked.
         """
         parent = self._parent()
         info = parent.stat(self._path.name)
@@ -360,21 +364,21 @@ class RemoteFolder:
         self._fs.makedirs(self._path, exist_ok=True)
 
     def folders(self) -> list[str]:
-        return sorted(found.name for found in self._listed("directory"))
+        return sorted(entry.name for entry in self._list_entries("directory"))
 
     def files(self) -> list[StoredFile]:
-        return self._listed("file")
+        return self._list_entries("file")
 
-    def _listed(self, kind: str) -> list[StoredFile]:
+    def _list_entries(self, kind: str) -> list[StoredFile]:
+        """Return the entries of one of fsspec's types, "file" or "directory"."""
         self._fs.invalidate_cache()
+        stored = []
         with contextlib.suppress(FileNotFoundError):
-            entries = self._fs.ls(self._path, detail=True)
-            return [
-                StoredFile(e["name"].rstrip("/").rsplit("/", 1)[-1], e["size"] or 0, None)
-                for e in entries
-                if e["type"] == kind
-            ]
-        return []
+            for entry in self._fs.ls(self._path, detail=True):
+                if entry["type"] == kind:
+                    name = entry["name"].rstrip("/").rsplit("/", 1)[-1]
+                    stored.append(StoredFile(name, entry["size"] or 0, inode=None))
+        return stored
 
     def size(self, name: str) -> int | None:
         self._fs.invalidate_cache()
@@ -422,8 +426,9 @@ class RemoteFolder:
         return file
 
     def read_at_once(self, listed: StoredFile, limit: int) -> bytes:
-        """Return at most ``limit`` bytes of a file with one request, so that it may be replaced
-        meanwhile.
+        """Return at most ``limit`` bytes of a file.
+
+        It takes a single request, so the result is whole even if the file is replaced meanwhile.
         """
         if listed.size == 0:  # S3 refuses a range of an empty object
             return b""
@@ -464,15 +469,18 @@ def read_small_file(folder: ReadableFolder, name: str, limit: int = 1 << 20) -> 
     return bytes(data)
 
 
-def _create(name: str, folder: int) -> int:
+def _create_exclusively(name: str, folder: int) -> int:
     return os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666, dir_fd=folder)
 
 
-def _why_full(path: Path, error: OSError) -> str | None:
-    """Return why nothing more fits below ``path``, with the remedy; None if there is space and
-    ``error`` names no limit.
+def _explain_full_disk(path: Path, error: OSError) -> str | None:
+    """Return why nothing more fits below ``path``, with the remedy.
+
+    Return None if there is space, and ``error`` names no limit.
     """
-    place = next((p for p in (path, *path.parents) if p.exists()), Path("/"))
+    place = next(
+        (candidate for candidate in (path, *path.parents) if candidate.exists()), Path("/")
+    )
     usage = describe_full_disks([str(place)])
     if usage is not None:
         return f"{usage}; {_REMEDIES[errno.ENOSPC]}"
@@ -487,7 +495,8 @@ def _why_full(path: Path, error: OSError) -> str | None:
 def _write_all(file: BinaryIO | Any, chunk: bytes | memoryview) -> None:
     view = memoryview(chunk)
     while view:
-        view = view[file.write(view) :]
+        written = file.write(view)
+        view = view[written:]
 
 
 def sync_folder(path: Path) -> None:

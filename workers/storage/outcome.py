@@ -47,13 +47,10 @@ def read_outcome(storage_url: str, job_id: str) -> RunEnded | None:
         ended = _RUN_ENDED.validate_json(read_small_file(folder, NAME))
     except (ValidationError, StateError):
         return None
-    return (
-        ended
-        if ended.job_id == job_id
-        and ended.outcome in FINAL_OUTCOMES
-        and 0 <= (ended.at or 0) < _LATEST
-        else None
-    )
+    has_valid_time = 0 <= (ended.at or 0) < _LATEST
+    if ended.job_id == job_id and ended.outcome in FINAL_OUTCOMES and has_valid_time:
+        return ended
+    return None
 
 
 @cache
@@ -63,11 +60,8 @@ def _report_adapter() -> TypeAdapter[GroupReport]:
 
 def write_last_report(storage_url: str, report: GroupReport) -> None:
     """Store a shortened copy of the attempt's last report. Raises OSError."""
-    ranks = (
-        tuple(replace(rank, tail="") for rank in report.ranks)
-        if len(report.ranks) <= REPORTED_RANKS
-        else ()
-    )
+    kept_ranks = report.ranks if len(report.ranks) <= REPORTED_RANKS else ()
+    ranks = tuple(replace(rank, tail="") for rank in kept_ranks)
     report = replace(report, ranks=ranks, metrics={})  # JSON has no NaN
     open_folder(storage_url).write(LAST_REPORT, [_report_adapter().dump_json(report)])
 
@@ -87,13 +81,10 @@ def read_last_report(storage_url: str, job_id: str, attempt: int) -> GroupReport
         report: GroupReport = sanitize(GroupReport, parsed, "report")[0]
     except (ValueError, RecursionError, StateError):
         return None
-    return (
-        report
-        if (report.job_id, report.attempt) == (job_id, attempt) and report.outcome is not None
-        else None
-    )
+    is_of_this_attempt = (report.job_id, report.attempt) == (job_id, attempt)
+    return report if is_of_this_attempt and report.outcome is not None else None
 
 
 def _with_number_keys(record: dict[str, object]) -> dict[int | str, object]:
-    """JSON has turned the numbers of ranks and nodes into texts."""
+    """Turn keys of digits back into numbers. JSON has made texts of ranks and nodes."""
     return {int(key) if key.isdecimal() else key: value for key, value in record.items()}

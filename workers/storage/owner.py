@@ -70,8 +70,10 @@ def read_owner(storage_url: str) -> FolderOwner | None:
     with contextlib.suppress(
         ValueError, TypeError, KeyError, OverflowError, RecursionError, StateError
     ):
-        found = json.loads(read_small_file(folder, OWNER))
-        owner = FolderOwner(str(found["job_id"]), int(found["attempt"]), int(found["generation"]))
+        record = json.loads(read_small_file(folder, OWNER))
+        owner = FolderOwner(
+            str(record["job_id"]), int(record["attempt"]), int(record["generation"])
+        )
         if max(abs(owner.attempt), abs(owner.generation)) < _NUMBER_LIMIT:
             return owner
     return None
@@ -79,29 +81,29 @@ def read_owner(storage_url: str) -> FolderOwner | None:
 
 def claim_ownership(storage_url: str, owner: FolderOwner) -> None:
     """Make ``owner`` the owner of the folder. Raises Fenced, OSError."""
-    held = check_ownership(storage_url, owner)
-    if held != owner:
+    current = check_ownership(storage_url, owner)
+    if current != owner:
         open_folder(storage_url).write(OWNER, [json.dumps(asdict(owner)).encode()])
 
 
 def check_ownership(storage_url: str, owner: FolderOwner) -> FolderOwner | None:
-    """Return the folder's owner; None if it has none.
+    """Check that ``owner`` may write in the folder. Return its current owner, if it has one.
 
     Raises Fenced if another job or a later generation owns it, OSError.
     """
-    held = read_owner(storage_url)
-    if held is None:
+    current = read_owner(storage_url)
+    if current is None:
         return None
-    if held.job_id != owner.job_id:
+    if current.job_id != owner.job_id:
         raise Fenced(
-            f"{storage_url} belongs to job {held.job_id}, not to {owner.job_id}; "
+            f"{storage_url} belongs to job {current.job_id}, not to {owner.job_id}; "
             "each job needs its own folder: choose another checkpoint.storage, "
             f"or delete {OWNER} there if that job no longer exists"
         )
-    if (held.attempt, held.generation) > (owner.attempt, owner.generation):
+    if (current.attempt, current.generation) > (owner.attempt, owner.generation):
         raise Fenced(
             f"attempt {owner.attempt}, generation {owner.generation} was replaced by attempt "
-            f"{held.attempt}, generation {held.generation}, so it must not write checkpoints any "
-            "more"
+            f"{current.attempt}, generation {current.generation}, "
+            "so it must not write checkpoints any more"
         )
-    return held
+    return current

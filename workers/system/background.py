@@ -67,11 +67,11 @@ async def run_in_thread(function: Callable[..., T], *args: Any, limit_s: float |
 
 
 class BoundedExecutor:
-    """Calls of one kind, at most ``most`` at a time."""
+    """Runs calls in threads, at most ``most`` at a time, so that hung ones cannot pile up."""
 
     def __init__(self, most: int = 64) -> None:
-        self._most = most
-        self._places = threading.BoundedSemaphore(most)
+        self._max_calls = most
+        self._free_slots = threading.BoundedSemaphore(most)
         self._given_up: set[futures.Future[Any]] = set()
 
     def begin(
@@ -86,16 +86,16 @@ class BoundedExecutor:
             try:
                 return function(*args)
             finally:
-                self._places.release()
+                self._free_slots.release()
 
-        if not self._places.acquire(timeout=wait_s):
+        if not self._free_slots.acquire(timeout=wait_s):
             raise TimeoutError(
-                f"{self._most} calls of this kind are already running, which is the limit"
+                f"{self._max_calls} calls of this kind are already running, which is the limit"
             )
         try:
             return start_thread(run)
         except RuntimeError:  # the machine has no thread left
-            self._places.release()
+            self._free_slots.release()
             raise
 
     def wait(self, function: Callable[..., T], *args: Any, limit_s: float | None = None) -> T:
@@ -109,25 +109,28 @@ class BoundedExecutor:
         return call.result()
 
     async def make(self, function: Callable[..., T], *args: Any, limit_s: float) -> T:
-        """Return ``function(*args)`` without blocking the loop."""
+        """Return ``function(*args)`` without blocking the event loop.
+
+        Raises like ``wait``. A call that we stop waiting for counts as hanging until it returns.
+        """
         call = self.begin(function, *args)
         try:
             return await asyncio.wait_for(asyncio.wrap_future(call), limit_s)
         except (TimeoutError, asyncio.CancelledError):
-            self._given_up = {*self._hanging(), call}
+            self._given_up = {*self._list_hanging_calls(), call}
             raise
 
     @property
     def hang(self) -> bool:
         """Whether a call that ``make`` gave up has not returned yet."""
-        return bool(self._hanging())
+        return bool(self._list_hanging_calls())
 
     async def settled(self) -> None:
-        """Return when no such call is left."""
-        while hanging := self._hanging():
+        """Wait until all calls that ``make`` gave up have returned."""
+        while hanging := self._list_hanging_calls():
             await asyncio.gather(*map(asyncio.wrap_future, hanging), return_exceptions=True)
 
-    def _hanging(self) -> list[futures.Future[Any]]:
+    def _list_hanging_calls(self) -> list[futures.Future[Any]]:
         return [call for call in self._given_up if not call.done()]
 
 

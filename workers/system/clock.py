@@ -25,8 +25,7 @@ class SteadyClock:
 
 
 class StallDetector:
-    """Measure how long a watcher was not running, because the machine was busy or the process was
-    stopped.
+    """Measures how long a watcher did not run, because it was stopped or the machine was busy.
 
     Heartbeats may have arrived in that time, so it must not count toward any deadline. Call
     ``missed_s`` every ``tick_s`` seconds.

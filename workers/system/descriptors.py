@@ -86,10 +86,11 @@ class _WalkLevel:
 def walk_bottom_up(
     top: int, list_names: Callable[[Path], list[str]] = os.listdir
 ) -> Iterator[tuple[int, str]]:
-    """Yield (a handle of its folder, its name) for all below ``top``, a folder after its contents.
+    """Yield each entry below ``top`` as (a handle of its folder, its name), contents first.
 
     Enters no link and no mount. A job chooses the depth, so this uses neither recursion nor a
-    descriptor per level. Raises OSError, also if a folder moves meanwhile.
+    descriptor per level: one handle moves down and up. Raises OSError, also if a folder moves
+    meanwhile.
     """
     mount = mount_id(top)
     levels = [_WalkLevel("", os.fstat(top), list_names(descriptor_path(top)))]
@@ -97,14 +98,13 @@ def walk_bottom_up(
         while levels[-1].waiting or len(levels) > 1:
             if not levels[-1].waiting:
                 finished = levels.pop()
-                if not _move(current, "..", mount) or not os.path.samestat(
-                    os.fstat(current), levels[-1].info
-                ):
+                has_moved_up = _try_enter(current, "..", mount)
+                if not (has_moved_up and os.path.samestat(os.fstat(current), levels[-1].info)):
                     raise OSError(f"the folder {finished.name!r} was moved meanwhile")
                 yield current, finished.name
                 continue
             name = levels[-1].waiting.pop()
-            if _move(current, name, mount):
+            if _try_enter(current, name, mount):
                 levels.append(
                     _WalkLevel(name, os.fstat(current), list_names(descriptor_path(current)))
                 )
@@ -112,9 +112,10 @@ def walk_bottom_up(
                 yield current, name
 
 
-def _move(current: int, name: str, mount: int) -> bool:
-    """Point ``current`` to its entry ``name``, and return True, if that is a folder on
-    this mount.
+def _try_enter(current: int, name: str, mount: int) -> bool:
+    """Point the descriptor ``current`` to its entry ``name``, if that is a folder on this mount.
+
+    Return whether it is.
     """
     try:
         folder = os.open(name, FOLDER_HANDLE, dir_fd=current)
@@ -165,7 +166,7 @@ def change_owner(top: int, uid: int) -> None:
     A hard link can bring any file into the folder. So other users' files stay theirs, and so do
     root's if they have another name.
     """
-    previous = os.fstat(top).st_uid
+    previous_uid = os.fstat(top).st_uid
     mount = mount_id(top)
     for folder, name in walk_bottom_up(top):
         with (
@@ -173,7 +174,9 @@ def change_owner(top: int, uid: int) -> None:
             closing_fd(os.open(name, HANDLE, dir_fd=folder)) as entry,
         ):
             info = os.fstat(entry)
-            linked_by_root = previous == 0 and info.st_nlink > 1 and not stat.S_ISDIR(info.st_mode)
-            if info.st_uid == previous and not linked_by_root and mount_id(entry) == mount:
+            linked_by_root = (
+                previous_uid == 0 and info.st_nlink > 1 and not stat.S_ISDIR(info.st_mode)
+            )
+            if info.st_uid == previous_uid and not linked_by_root and mount_id(entry) == mount:
                 os.chown(descriptor_path(entry), uid, -1)
     os.chown(descriptor_path(top), uid, -1)  # last, because it says that the rest is done

@@ -13,29 +13,31 @@ from collections.abc import Iterable
 from workers.system.background import BoundedExecutor
 
 ANSWER_S = 0.2
-LITTLE = 1 << 20  # bytes; of a small file system a hundredth
-FEW = 16  # files
-_looks = BoundedExecutor()
+MIN_FREE_BYTES = 1 << 20  # or a hundredth of a small file system
+MIN_FREE_FILES = 16
+_statvfs_calls = BoundedExecutor()
 
 
 def describe_full_disks(folders: Iterable[str]) -> str | None:
-    """Which of these folders has no space left, with the numbers, as a part of a sentence; None:
-    all have some, or did not answer.
+    """Describe those folders that have no space left, as a part of a sentence.
+
+    Return None if all have some, or did not answer in time.
     """
-    found: list[str] = []
+    problems: list[str] = []
+    # The iterator is lazy, so the checks run in a thread. After a timeout, we keep what they found.
+    lazy_problems = filter(None, map(_describe_if_full, dict.fromkeys(folders)))
     with contextlib.suppress(TimeoutError):
-        _looks.wait(
-            found.extend, filter(None, map(_problem, dict.fromkeys(folders))), limit_s=ANSWER_S
-        )
-    return "; ".join(found) or None
+        _statvfs_calls.wait(problems.extend, lazy_problems, limit_s=ANSWER_S)
+    return "; ".join(problems) or None
 
 
-def _problem(folder: str) -> str | None:
+def _describe_if_full(folder: str) -> str | None:
     with contextlib.suppress(OSError):
-        seen = os.statvfs(folder)
-        free, size = seen.f_bavail * seen.f_frsize, seen.f_blocks * seen.f_frsize
-        if size and free < min(LITTLE, size // 100):
+        usage = os.statvfs(folder)
+        free = usage.f_bavail * usage.f_frsize
+        size = usage.f_blocks * usage.f_frsize  # 0 if the file system reports no limit
+        if size and free < min(MIN_FREE_BYTES, size // 100):
             return f"{folder} has {free} bytes free of {size}"
-        if seen.f_files and seen.f_favail < FEW:
-            return f"{folder} has room for {seen.f_favail} more files of {seen.f_files}"
+        if usage.f_files and usage.f_favail < MIN_FREE_FILES:
+            return f"{folder} has room for {usage.f_favail} more files of {usage.f_files}"
     return None

@@ -16,17 +16,18 @@ def sweep_at_exit(key: str) -> None:
 
     Raises OSError, SubprocessError.
     """
-    theirs, _ = os.pipe()  # our end stays open
+    # We never close the write end. The kernel does at our exit, and that wakes the program.
+    read_end, _ = os.pipe()
     try:
         subprocess.run(
             [sys.executable, "-P", "-m", __name__, key],
-            stdin=theirs,
+            stdin=read_end,
             cwd="/",
             start_new_session=True,
             check=True,
         )
     finally:
-        os.close(theirs)
+        os.close(read_end)
 
 
 if __name__ == "__main__" and os.fork() == 0:  # Ray ends the children of a worker with it

@@ -66,13 +66,15 @@ def file_rights_of(user: FileUser | None) -> Iterator[None]:
 
 
 def _switch_to(user: FileUser, undo: contextlib.ExitStack) -> None:
+    """Give this thread the file rights of ``user``, and register in ``undo`` how to get back."""
     undo.callback(_set_groups, os.getgroups())
     undo.callback(_libc.setfsgid, os.getegid())
     undo.callback(_libc.setfsuid, os.geteuid())
     has_groups = _set_groups(user.groups)
     _libc.setfsgid(user.gid)
     _libc.setfsuid(user.uid)
-    current_uid = ctypes.c_uint(_libc.setfsuid(_ONLY_ASK)).value  # these calls report no errors
+    # These calls report no errors, so we ask which ids we have now.
+    current_uid = ctypes.c_uint(_libc.setfsuid(_ONLY_ASK)).value
     current_gid = ctypes.c_uint(_libc.setfsgid(_ONLY_ASK)).value
     if not has_groups or (current_uid, current_gid) != (user.uid, user.gid):
         raise PermissionError(
@@ -82,6 +84,7 @@ def _switch_to(user: FileUser, undo: contextlib.ExitStack) -> None:
 
 
 def _set_groups(groups: Sequence[int]) -> bool:
-    number = _SETGROUPS.get(platform.machine())
+    """Set the supplementary groups of only this thread. Return whether that worked."""
+    syscall_number = _SETGROUPS.get(platform.machine())
     ids = (ctypes.c_uint * len(groups))(*groups)
-    return number is not None and _libc.syscall(number, len(groups), ids) == 0
+    return syscall_number is not None and _libc.syscall(syscall_number, len(groups), ids) == 0

@@ -9,9 +9,7 @@ from pathlib import Path
 
 
 class HeldFolders:
-    """Holds a shared lock on each folder. systemd-tmpfiles skips such a folder with all that is
-    below it.
-    """
+    """Holds a shared lock on each folder, so that systemd-tmpfiles skips all that is in it."""
 
     def __init__(self) -> None:
         self._descriptors: dict[Path, int] = {}
@@ -36,7 +34,8 @@ class HeldFolders:
 
     def release(self) -> None:
         while self._descriptors:
-            os.close(self._descriptors.popitem()[1])
+            _, descriptor = self._descriptors.popitem()
+            os.close(descriptor)
 
 
 def is_same_file(path: Path, known: os.stat_result) -> bool:

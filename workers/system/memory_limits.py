@@ -37,10 +37,9 @@ class CgroupHandle:
         self._descriptor = os.open(folder / PROCESSES, os.O_WRONLY)
 
     def add(self, pid: int) -> None:
-        """Move a process of this user.
-
-        The kernel would accept any other too, and a job can choose the pid.
-        """
+        """Move a process of this user into the cgroup."""
+        # Signal 0 raises if the process is another user's. The kernel would move that too, and a
+        # job can choose the pid.
         os.kill(pid, 0)
         os.write(self._descriptor, str(pid).encode())
 
@@ -60,9 +59,8 @@ def find_parent_cgroup() -> Path | None:
     """
     for folder in find_memory_cgroups(os.getpid()):
         with contextlib.suppress(OSError):
-            if (folder / "memory.limit_in_bytes").exists() or "memory" in (
-                folder / "cgroup.subtree_control"
-            ).read_text().split():
+            is_v1 = (folder / "memory.limit_in_bytes").exists()
+            if is_v1 or "memory" in (folder / "cgroup.subtree_control").read_text().split():
                 return folder
     return None
 
@@ -76,19 +74,20 @@ def find_cgroup_problem() -> str | None:
 
 
 def limit_job(mark: str, limit_bytes: int, uid: int) -> LauncherCgroups:
-    """Move this process into the cgroup of a node of a group.
+    """Move this process into a new cgroup for one node of a job, with this limit of memory.
 
-    The limit includes its files in shared memory. Raises OSError.
+    The limit includes its files in shared memory. The result also has the cgroup for the warm
+    launchers of the user ``uid``. Raises OSError.
     """
-    above = find_parent_cgroup()
-    if above is None:
+    parent = find_parent_cgroup()
+    if parent is None:
         raise OSError(find_cgroup_problem())
-    job = _create(above / f"{PREFIX}{mark}", limit_bytes)
+    job = _create_cgroup(parent / f"{PREFIX}{mark}", limit_bytes)
     job.add(os.getpid())
-    return LauncherCgroups(_create(above / f"{WARM_PREFIX}{uid}", WARM_BYTES), job)
+    return LauncherCgroups(_create_cgroup(parent / f"{WARM_PREFIX}{uid}", WARM_BYTES), job)
 
 
-def _create(folder: Path, limit_bytes: int) -> CgroupHandle:
+def _create_cgroup(folder: Path, limit_bytes: int) -> CgroupHandle:
     folder.mkdir(exist_ok=True)
     os.utime(folder)  # the time of its last use
     name = "memory.max" if (folder / "memory.max").exists() else "memory.limit_in_bytes"
@@ -102,7 +101,7 @@ def remove_cgroup(folder: Path) -> None:
     deadline = time.monotonic() + REMOVE_S
     while folder.exists() and time.monotonic() < deadline:
         with contextlib.suppress(OSError):
-            # 0: in another pid namespace.
+            # The file shows a process in another pid namespace as 0, which we must skip.
             for pid in filter(None, map(int, (folder / PROCESSES).read_text().split())):
                 send_signal(pid, signal.SIGKILL)
             folder.rmdir()
@@ -111,39 +110,35 @@ def remove_cgroup(folder: Path) -> None:
 
 def warm_cgroups() -> dict[int, Path]:
     """Return the cgroups of warm launchers by uid. Empty unless we are root."""
-    above = find_parent_cgroup() if os.geteuid() == 0 else None
-    return (
-        {}
-        if above is None
-        else {int(folder.suffix[1:]): folder for folder in above.glob(f"{WARM_PREFIX}*")}
-    )
+    parent = find_parent_cgroup() if os.geteuid() == 0 else None
+    if parent is None:
+        return {}
+    folders = parent.glob(f"{WARM_PREFIX}*")
+    return {int(folder.suffix.removeprefix(".")): folder for folder in folders}
 
 
 def expire_warm_cgroups(memory_is_short: bool) -> None:
-    """End the warm launchers of users who had no job here for WARM_IDLE_S, or of all users if
-    memory is short.
+    """End the warm launchers of users who have had no job here for WARM_IDLE_S. Raises OSError.
 
-    Raises OSError.
+    If memory is short, end those of all users.
     """
-    busy = set()
+    uids_with_jobs = set()
     for pid, _ in list_cgroup_processes():
         with contextlib.suppress(psutil.NoSuchProcess):
-            busy.add(psutil.Process(pid).uids().real)
+            uids_with_jobs.add(psutil.Process(pid).uids().real)
     for uid, folder in warm_cgroups().items():
-        if uid in busy:
-            os.utime(folder)
+        if uid in uids_with_jobs:
+            os.utime(folder)  # the time of its last use
         if memory_is_short or time.time() - folder.stat().st_mtime > WARM_IDLE_S:
             remove_cgroup(folder)
 
 
 def list_job_cgroups() -> dict[str, Path]:
     """Return the cgroups of jobs by mark. Empty unless we are root."""
-    above = find_parent_cgroup() if os.geteuid() == 0 else None
-    return (
-        {}
-        if above is None
-        else {folder.name.removeprefix(PREFIX): folder for folder in above.glob(f"{PREFIX}job-*")}
-    )
+    parent = find_parent_cgroup() if os.geteuid() == 0 else None
+    if parent is None:
+        return {}
+    return {folder.name.removeprefix(PREFIX): folder for folder in parent.glob(f"{PREFIX}job-*")}
 
 
 def list_cgroup_processes() -> Iterator[tuple[int, str]]:

@@ -24,16 +24,14 @@ def make_remote(code: Callable[..., Any]) -> Any:
 
 
 def cleanup_site(raw: Mapping[str, Any]) -> str:
-    """Name the processes and the shared memory that an entry of ``ray.nodes()`` can clean up.
+    """Return a name for the processes and the shared memory that a Ray node can clean up.
 
-    Each container has its own, even if it shares its machine's name and address. Only the nodes of
-    a local cluster share them.
+    ``raw`` is an entry of ``ray.nodes()``. Each container has its own, even if it shares its
+    machine's name and address. Only the nodes of a local cluster share them, and so get one name.
     """
-    return (
-        LOOPBACK
-        if raw["NodeManagerAddress"] == LOOPBACK
-        else f"{raw['NodeName']} ({raw['NodeID'][:12]})"
-    )
+    if raw["NodeManagerAddress"] == LOOPBACK:
+        return LOOPBACK
+    return f"{raw['NodeName']} ({raw['NodeID'][:12]})"
 
 
 def list_cleanup_sites() -> dict[str, str]:
@@ -44,17 +42,20 @@ def list_cleanup_sites() -> dict[str, str]:
 
 
 def find_successors(nodes: Sequence[Mapping[str, Any]], node_id: str) -> list[str]:
-    """Return the ids of the living ``nodes`` that may see a node's files: itself, or else the
-    workers with its address or host name.
+    """Return the ids of the living ``nodes`` that may see the files of the node ``node_id``.
+
+    That is the node itself while it lives, and then the workers with its address or host name.
     """
-    old = next((node for node in nodes if node["NodeID"] == node_id), None)
-    if old is None or old["Alive"]:
-        return [node_id] if old else []
+    original = next((node for node in nodes if node["NodeID"] == node_id), None)
+    if original is None:
+        return []
+    if original["Alive"]:
+        return [node_id]
     workers = (node for node in nodes if node["Alive"] and "CPU" in node["Resources"])
     return [
         node["NodeID"]
         for node in workers
-        if any(node[key] == old[key] for key in ("NodeManagerAddress", "NodeManagerHostname"))
+        if any(node[key] == original[key] for key in ("NodeManagerAddress", "NodeManagerHostname"))
     ]
 
 
@@ -65,9 +66,9 @@ def start_on_node(node_id: str, function: Callable[..., Any], *args: Any) -> Any
     """
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    there = NodeAffinitySchedulingStrategy(node_id, soft=False)
+    on_this_node = NodeAffinitySchedulingStrategy(node_id, soft=False)
     return (
         make_remote(function)
-        .options(num_cpus=0, max_retries=0, scheduling_strategy=there)
+        .options(num_cpus=0, max_retries=0, scheduling_strategy=on_this_node)
         .remote(*args)
     )

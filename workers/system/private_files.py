@@ -69,18 +69,14 @@ def lock_file(path: Path) -> Iterator[bool]:
 def make_private(folder: Path) -> None:
     """Make a folder that only its owner can enter, or restrict an existing one.
 
-    Use it where others can write and guess the name, as in
-    /tmp.
-
-    Raises PermissionError if another user owns it. Root takes its standard names back instead.
+    Use it where others can write and guess the name, as in /tmp. Raises PermissionError if another
+    user owns it. Root takes its standard names back instead.
     """
-    with contextlib.suppress(OSError):  # watchers call this several times per second
-        found = os.lstat(folder)
-        if (
-            stat.S_ISDIR(found.st_mode)
-            and found.st_uid == os.geteuid()
-            and not found.st_mode & OTHERS
-        ):
+    # This is a fast path, because watchers call us several times per second.
+    with contextlib.suppress(OSError):
+        info = os.lstat(folder)
+        is_ours = stat.S_ISDIR(info.st_mode) and info.st_uid == os.geteuid()
+        if is_ours and not info.st_mode & OTHERS:
             return
     if os.geteuid() == 0 and folder.name.startswith(ROOTS_PREFIX):
         claim_folder(folder, 0, os.getegid())
@@ -98,39 +94,36 @@ def claim_folder(folder: Path, uid: int, gid: int) -> None:
     What another user has put there becomes ``NAME.taken-*``. The name is never free meanwhile, or
     that user could take it again.
     """
-    if not (folder.parent.is_dir() and folder.parent.stat().st_mode & 0o002):
+    if not (folder.parent.is_dir() and folder.parent.stat().st_mode & stat.S_IWOTH):
         return
     with contextlib.suppress(FileNotFoundError):
         if folder.lstat().st_uid == uid:
             return
-    new = Path(tempfile.mkdtemp(prefix=f"{folder.name}.taken-", dir=folder.parent))
+    new_folder = Path(tempfile.mkdtemp(prefix=f"{folder.name}.taken-", dir=folder.parent))
     try:
-        os.lchown(new, uid, gid)
+        os.lchown(new_folder, uid, gid)
         for _ in range(CLAIM_TRIES):
-            # The name has changed hands meanwhile.
+            # These errors mean that the name has changed hands meanwhile, so we try again.
             with contextlib.suppress(FileNotFoundError, FileExistsError):
                 if not os.path.lexists(folder):
-                    _rename(new, folder, _RENAME_NOREPLACE)
+                    _rename_with_flag(new_folder, folder, _RENAME_NOREPLACE)
                 elif folder.lstat().st_uid != uid:
-                    _rename(new, folder, _RENAME_EXCHANGE)
+                    _rename_with_flag(new_folder, folder, _RENAME_EXCHANGE)
                 return
         raise OSError(f"another user keeps creating {folder}; end that user's program")
     finally:
-        with contextlib.suppress(OSError):
-            new.rmdir()
+        with contextlib.suppress(OSError):  # after an exchange, it may hold the other user's files
+            new_folder.rmdir()
 
 
-def _rename(source: Path, target: Path, flag: int) -> None:
-    if (
-        ctypes.CDLL(None, use_errno=True).renameat2(
-            _AT_FDCWD, bytes(source), _AT_FDCWD, bytes(target), flag
-        )
-        == 0
-    ):
+def _rename_with_flag(source: Path, target: Path, flag: int) -> None:
+    """Rename with a flag of renameat2(2), if the file system supports it. Raises OSError."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.renameat2(_AT_FDCWD, bytes(source), _AT_FDCWD, bytes(target), flag) == 0:
         return
-    number = ctypes.get_errno()
-    if number not in (errno.EINVAL, errno.ENOSYS):
-        raise OSError(number, os.strerror(number), str(target))
+    error_number = ctypes.get_errno()
+    if error_number not in (errno.EINVAL, errno.ENOSYS):
+        raise OSError(error_number, os.strerror(error_number), str(target))
     # Without these flags, as on NFS, we get only a free name or an empty folder.
     source.rename(target)
 
@@ -154,22 +147,25 @@ def _explain_ownership(folder: Path) -> tuple[str, str]:
 
 
 def explain_planted(job_folder: Path) -> str | None:
-    """Return why another user may have made a job's folder, with code of their own; None if it is
-    safe.
+    """Return why another user may have made a job's folder, with their own code; None if not.
 
     Raises OSError. After FileNotFoundError, don't look again: that user could make the folder
     meanwhile.
     """
-    trusted = (os.geteuid(), 0, SQUASHED_ROOT) if os.geteuid() == 0 else (os.geteuid(), 0)
-    above = job_folder.parent.resolve()
-    opened = [folder for folder in (above, *above.parents) if folder.stat().st_mode & 0o002]
-    if opened:
-        for folder in (job_folder, above) if above in opened else (job_folder,):
-            if folder.lstat().st_uid not in trusted:
-                return (
-                    f"all users can write in {opened[0]}, and {folder} belongs to "
-                    f"{describe_owner(folder)}"
-                )
+    trusted_uids = (os.geteuid(), 0, SQUASHED_ROOT) if os.geteuid() == 0 else (os.geteuid(), 0)
+    parent = job_folder.parent.resolve()
+    world_writable = [
+        folder for folder in (parent, *parent.parents) if folder.stat().st_mode & stat.S_IWOTH
+    ]
+    if not world_writable:
+        return None
+    folders_to_check = (job_folder, parent) if parent in world_writable else (job_folder,)
+    for folder in folders_to_check:
+        if folder.lstat().st_uid not in trusted_uids:
+            return (
+                f"all users can write in {world_writable[0]}, and {folder} belongs to "
+                f"{describe_owner(folder)}"
+            )
     return None
 
 
@@ -182,15 +178,16 @@ def make_storage_folder(folder: Path) -> None:
         return
     make_storage_folder(folder.parent)
     try:
-        # A chmod by a user outside the group would clear setgid.
+        # We set the mode at once, because a chmod by a user outside the group would clear setgid.
         folder.mkdir(mode=0o770 if _is_group_shared(folder.parent) else 0o700)
     except FileExistsError:
         if not folder.is_dir():
             raise
     else:
-        # Regardless of the umask; some file systems have no permissions and refuse chmod.
+        # The umask may have removed the group's rights. We change the mode only if it has, because
+        # some file systems have no permissions and refuse chmod.
         if _is_group_shared(folder.parent):
-            ensure_mode(folder, folder.stat().st_mode | 0o070)
+            ensure_mode(folder, folder.stat().st_mode | stat.S_IRWXG)
 
 
 def restricted_mode(folder: Path) -> int:
@@ -198,7 +195,10 @@ def restricted_mode(folder: Path) -> int:
 
     Raises OSError.
     """
-    return folder.stat().st_mode & ~OTHERS | (0o070 if _is_group_shared(folder.parent) else 0)
+    mode = folder.stat().st_mode & ~OTHERS
+    if _is_group_shared(folder.parent):
+        mode |= stat.S_IRWXG
+    return mode
 
 
 def _is_group_shared(folder: Path) -> bool:
@@ -206,7 +206,7 @@ def _is_group_shared(folder: Path) -> bool:
 
     That is never the default, so its owner chose it.
     """
-    return folder.stat().st_mode & 0o022 == 0o020
+    return folder.stat().st_mode & (stat.S_IWGRP | stat.S_IWOTH) == stat.S_IWGRP
 
 
 def ensure_mode(folder: Path, mode: int) -> None:
@@ -254,18 +254,19 @@ def is_accessible(path: Path, to: int = OTHERS) -> bool:
     ``to``: OTHERS or WORLD.
     """
     path = path.resolve()
-    return bool(path.stat().st_mode & to) and all(
-        above.stat().st_mode & to & 0o111 for above in path.parents
-    )
+    if not path.stat().st_mode & to:
+        return False
+    may_enter = to & 0o111  # their bits for searching a folder
+    return all(parent.stat().st_mode & may_enter for parent in path.parents)
 
 
 def find_unsafe_parent(path: Path) -> Path | None:
-    """Return a folder above ``path`` where every user can rename, and so replace, other users'
-    folders; None if there is none.
+    """Return a folder above ``path`` where every user can replace the folders of other users.
+
+    That is one that all can reach and write, without the sticky bit. None if there is none.
     """
-    writable = (
-        above
-        for above in path.resolve().parents
-        if above.stat().st_mode & (0o002 | stat.S_ISVTX) == 0o002
-    )
-    return next((above for above in writable if is_accessible(above, WORLD)), None)
+    for parent in path.resolve().parents:
+        mode = parent.stat().st_mode
+        if mode & stat.S_IWOTH and not mode & stat.S_ISVTX and is_accessible(parent, WORLD):
+            return parent
+    return None

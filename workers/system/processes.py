@@ -115,17 +115,26 @@ def record_group(mark: str) -> None:
 
 
 def list_group_processes(key: str) -> list[int]:
-    """Return the pids of all living processes of a group ``<job>.<attempt>``, or of one of its
-    nodes, except this process.
+    """Return the pids of the living processes of a job, a group, or one of its nodes.
+
+    ``key`` is ``<job>``, ``<job>.<attempt>`` or ``<job>.<attempt>.<node>``. This process is left
+    out.
     """
-    return sorted({pid for pid, mark in _marks() if pid != os.getpid() and _belongs(mark, key)})
+    return sorted(
+        {
+            pid
+            for pid, mark in _list_marked_processes()
+            if pid != os.getpid() and _belongs_to(mark, key)
+        }
+    )
 
 
-def _belongs(mark: str, key: str) -> bool:
+def _belongs_to(mark: str, key: str) -> bool:
+    """Return whether a node's ``mark`` belongs to the job, group or node ``key``."""
     return mark == key or mark.startswith((f"{key}.", f"{key}@"))
 
 
-def _marks() -> Iterator[tuple[int, str]]:
+def _list_marked_processes() -> Iterator[tuple[int, str]]:
     """Yield the pid and the mark of each process that has one.
 
     A process can clear its environment, but not leave its cgroup.
@@ -142,16 +151,16 @@ def read_variable(pid: int, name: str) -> str | None:
 
     None if it has none of this name, is gone, or is closed to us.
     """
-    environment = bytearray(b"\0")
+    environment = bytearray(b"\0")  # so that every variable follows a NUL, even the first
     with contextlib.suppress(OSError), _open_environment(pid) as file:
         while len(environment) < ENVIRONMENT_BYTES and (chunk := file.read(1 << 16)):
             environment += chunk
-    _, found, rest = environment.partition(f"\0{name}=".encode())
-    return rest.partition(b"\0")[0].decode(errors="replace") if found else None
+    _, separator, from_value_on = environment.partition(f"\0{name}=".encode())
+    return from_value_on.partition(b"\0")[0].decode(errors="replace") if separator else None
 
 
 def _open_environment(pid: int) -> BinaryIO:
-    """Raises OSError.
+    """Open the file with a process's environment. Raises OSError.
 
     In a container, root lacks CAP_SYS_PTRACE, so it must open the file as its owner.
     """
@@ -167,17 +176,17 @@ def _open_environment(pid: int) -> BinaryIO:
 
 
 def inodes_being_written(pids: Sequence[int]) -> dict[int, Path]:
-    """Return the inodes of the files that these processes have open for writing, each with its
-    path.
-    """
+    """Return the path of each plain file that these processes have open for writing, by inode."""
     inodes = {}
     for pid in pids:
         with contextlib.suppress(OSError):
             for link in Path(f"/proc/{pid}/fd").iterdir():
                 with contextlib.suppress(OSError):
-                    if link.lstat().st_mode & stat.S_IWUSR and stat.S_ISREG(
-                        (info := link.stat()).st_mode
-                    ):
+                    # The mode of such a link shows how the file was opened.
+                    if not link.lstat().st_mode & stat.S_IWUSR:
+                        continue
+                    info = link.stat()
+                    if stat.S_ISREG(info.st_mode):
                         inodes[info.st_ino] = link.readlink()
     return inodes
 
@@ -188,10 +197,10 @@ def end_group(key: str, wait_s: float = 5.0) -> list[int]:
     Returns the pids that are still alive after ``wait_s`` seconds.
     """
     deadline = time.monotonic() + wait_s
-    while left := list_group_processes(key) or _search_again(key):
+    while survivors := list_group_processes(key) or _search_again(key):
         if time.monotonic() > deadline:
-            return left
-        for pid in left:
+            return survivors
+        for pid in survivors:
             send_signal(pid, signal.SIGKILL)
         time.sleep(0.005)
     return []
@@ -204,43 +213,56 @@ def _search_again(key: str) -> list[int]:
 
 
 def remove_folders(key: str, keep_snapshots: bool = False) -> None:
-    """Remove the folders of a group ``<job>.<attempt>``, or of one of its nodes, from shared memory
-    and temporary files.
+    """Remove the folders in shared memory and for temporary files of a group, or one of its nodes.
 
-    Once the job has no processes left, also remove what its scripts left in shared memory under the
-    job's id. Retries for REMOVE_TIMEOUT_S, because a file created during the removal keeps its
-    folder alive.
+    ``key`` is ``<job>.<attempt>``, perhaps followed by the node. Once the job has no processes
+    left, also remove what its scripts left in shared memory under the job's id. Retries for
+    REMOVE_TIMEOUT_S, because a file created during the removal keeps its folder alive.
 
     ``keep_snapshots``: the folders in shared memory stay for the next attempt, and with them the
     job's working directory.
     """
     deadline = time.monotonic() + REMOVE_TIMEOUT_S
     job = key.partition(".")[0]
-    ours = re.fullmatch(JOB, job) is not None  # a shorter name could match files of others
-    for left in SHARED.glob(f"*{job}*") if ours and not list_group_processes(job) else ():
-        remove_own(left)
-    roots = [root for root in _roots() if not (keep_snapshots and root == user_folder(SHM))]
-    while found := [
-        one
-        for root in roots
-        for one in (root / key, *root.glob(f"{key}[.@]*"))
-        if one.exists() or one.is_symlink()
-    ]:
-        for folder in found:
-            if folder.is_symlink():
-                remove_own(container_temporary_folder(folder.name))
-            shutil.rmtree(
-                temporary_folder(folder.name) if folder.is_symlink() else folder, ignore_errors=True
-            )
-            if folder.is_symlink() and not folder.exists():
-                folder.unlink(missing_ok=True)
+    is_job_id = re.fullmatch(JOB, job) is not None  # a shorter name could match files of others
+    if is_job_id and not list_group_processes(job):
+        for leftover in SHARED.glob(f"*{job}*"):
+            remove_own(leftover)
+    roots = [
+        root for root in _list_own_roots() if not (keep_snapshots and root == user_folder(SHM))
+    ]
+    while folders := _list_node_folders(roots, key):
+        for folder in folders:
+            _remove_node_folder(folder)
         if time.monotonic() > deadline:
             break
         time.sleep(0.005)
-    if not any(any(root.glob(f"{job}.*")) for root in _roots()):
+    job_has_folders = any(any(root.glob(f"{job}.*")) for root in _list_own_roots())
+    if not job_has_folders:
         remove_home(job)
         if is_own_folder(user_folder(TMP)):
             remove_own(container_folder(job))
+
+
+def _list_node_folders(roots: Sequence[Path], key: str) -> list[Path]:
+    """Return the folders and links in ``roots`` whose name is a mark that belongs to ``key``."""
+    return [
+        path
+        for root in roots
+        for path in (root / key, *root.glob(f"{key}[.@]*"))
+        if path.exists() or path.is_symlink()
+    ]
+
+
+def _remove_node_folder(path: Path) -> None:
+    """Remove a node's folder. A link stands for its temporary folder, see ``make_folders``."""
+    if not path.is_symlink():
+        shutil.rmtree(path, ignore_errors=True)
+        return
+    remove_own(container_temporary_folder(path.name))
+    shutil.rmtree(temporary_folder(path.name), ignore_errors=True)
+    if not path.exists():  # the link goes last, so that the next try finds what is left
+        path.unlink(missing_ok=True)
 
 
 def remove_home(key: str) -> None:
@@ -248,11 +270,12 @@ def remove_home(key: str) -> None:
 
     All its nodes on this machine share it. ``key`` begins with its id.
     """
-    if re.fullmatch(JOB, job := key.partition(".")[0]) and is_own_folder(user_folder(USERS_TMP)):
+    job = key.partition(".")[0]
+    if re.fullmatch(JOB, job) and is_own_folder(user_folder(USERS_TMP)):
         remove_own(user_folder(USERS_TMP) / job)
 
 
-def _roots() -> list[Path]:
+def _list_own_roots() -> list[Path]:
     """Return the folders that contain those of all groups, if they are ours.
 
     They stay when empty: another user could take a free name.
@@ -265,41 +288,49 @@ def _remove_isolated(key: str, keep_snapshots: bool) -> None:
 
     Each user removes its own files, so its links cannot mislead root.
     """
-    for folder in (
-        folder for mark, folder in memory_limits.list_job_cgroups().items() if _belongs(mark, key)
-    ):
-        memory_limits.remove_cgroup(folder)
+    for mark, cgroup in memory_limits.list_job_cgroups().items():
+        if _belongs_to(mark, key):
+            memory_limits.remove_cgroup(cgroup)
     job = key.partition(".")[0]
-    is_over = (
+    is_job_over = (
         re.fullmatch(JOB, job) is not None and not list_group_processes(job) and not keep_snapshots
     )
     in_memory = {} if keep_snapshots else list_user_folders(SHM)
-    for root, uid in (in_memory | list_user_folders(TMP) | list_user_folders(USERS_TMP)).items():
+    uid_by_root = in_memory | list_user_folders(TMP) | list_user_folders(USERS_TMP)
+    for root, uid in uid_by_root.items():
         with contextlib.suppress(OSError):  # the user can replace its folder at any moment
-            marks = list(root.glob(f"{key}[.@]*"))
-            paths = [*marks, *(root / temporary_folder(mark.name).name for mark in marks)]
-            remove_as_user(
-                uid, [*paths, root / job, *SHARED.glob(f"*{job}*")] if is_over else paths
-            )
+            marked = list(root.glob(f"{key}[.@]*"))
+            temporary = [root / temporary_folder(path.name).name for path in marked]
+            paths = [*marked, *temporary]
+            if is_job_over:  # then its working directory and its scripts' shared memory go too
+                paths += [root / job, *SHARED.glob(f"*{job}*")]
+            remove_as_user(uid, paths)
 
 
 def leftover_groups(owner: str) -> set[str]:
-    """Return the groups (``<job>.<attempt>``) of an owner that still have processes, shared memory
-    or temporary files on this machine.
+    """Return the groups of an owner that still have processes or folders on this machine.
 
-    A job cannot start while it has leftovers. So the folders and processes of other users do not
-    count: they could name any job.
+    Each is named ``<job>.<attempt>``. A job cannot start while it has leftovers. So the folders and
+    processes of other users do not count: they could name any job.
     """
-    names = [folder.name for root in _roots() for folder in root.glob("job-*")]
-    names += [mark for pid, mark in _marks() if _is_own_process(pid)]
+    names = [folder.name for root in _list_own_roots() for folder in root.glob("job-*")]
+    names += [mark for pid, mark in _list_marked_processes() if _is_own_process(pid)]
     names += memory_limits.list_job_cgroups()
-    return {
-        match[1] for name in names if (match := _NODE_MARK.fullmatch(name)) and match[2] == owner
-    }
+    groups = set()
+    for name in names:
+        match = _NODE_MARK.fullmatch(name)
+        if match:
+            group_key, group_owner = match.groups()
+            if group_owner == owner:
+                groups.add(group_key)
+    return groups
 
 
 def _is_own_process(pid: int) -> bool:
-    """Compare the real user, because anyone can start a setuid program with any variables."""
+    """Return whether our user has started this process.
+
+    We compare the real user, because anyone can start a setuid program with any variables.
+    """
     with contextlib.suppress(OSError):
         return f"\nUid:\t{os.getuid()}\t".encode() in Path(f"/proc/{pid}/status").read_bytes()
     return False
@@ -310,10 +341,10 @@ def clean_up_group(key: str, keep_snapshots: bool = False) -> list[int]:
 
     Returns the pids that did not end.
     """
-    left = end_group(key)
+    survivors = end_group(key)
     remove_folders(key, keep_snapshots)
     _remove_isolated(key, keep_snapshots)
-    return left
+    return survivors
 
 
 def clean_up_groups(keys: Sequence[str], keep_snapshots: bool = False) -> dict[str, list[int]]:

@@ -24,8 +24,9 @@ def find_raylet() -> int:
 
 
 def copy_parent_settings(pid: int = 0, with_limits: bool = True) -> None:
-    """Give ``pid`` (0: this process) the raylet's out-of-memory score, niceness and limits, as far
-    as the kernel permits.
+    """Give a process the raylet's out-of-memory score, niceness and resource limits.
+
+    ``pid`` 0 means this process. What the kernel does not permit is skipped.
     """
     raylet = find_raylet()
     with contextlib.suppress(OSError):

@@ -57,7 +57,8 @@ def uses_derived_authority() -> bool:
     if not (is_enabled() and is_token_required()):
         return False
     trusted = x509.load_pem_x509_certificates(Path(os.environ[AUTHORITY_FILE]).read_bytes())
-    return trusted[-1].public_key() == _authority_key(read_token()).public_key()
+    authority = trusted[-1]  # ``issue_pem`` puts it last
+    return authority.public_key() == _authority_key(read_token()).public_key()
 
 
 def list_local_hosts() -> set[str]:
@@ -65,9 +66,9 @@ def list_local_hosts() -> set[str]:
     hosts = {*LOOPBACK_HOSTS, socket.gethostname()}
     for addresses in psutil.net_if_addrs().values():
         hosts.update(
-            one.address.partition("%")[0]
-            for one in addresses
-            if one.family in (socket.AF_INET, socket.AF_INET6)
+            entry.address.partition("%")[0]
+            for entry in addresses
+            if entry.family in (socket.AF_INET, socket.AF_INET6)
         )
     return hosts
 
@@ -147,6 +148,7 @@ def _authority_key(token: str) -> ec.EllipticCurvePrivateKey:
 
 
 def alternative_name(host: str) -> x509.GeneralName:
+    """Return a host as a certificate names it: as an IP address if it is one, else as a name."""
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
@@ -159,6 +161,7 @@ def _sign(
     key: ec.EllipticCurvePrivateKey,
     extensions: Sequence[x509.ExtensionType],
 ) -> bytes:
+    """Return the PEM of a certificate for ``key``, signed by the authority."""
     builder = x509.CertificateBuilder().serial_number(x509.random_serial_number())
     builder = (
         builder.issuer_name(_AUTHORITY_NAME).subject_name(subject).public_key(key.public_key())

@@ -34,7 +34,8 @@ def read_token() -> str:
 
 
 def derive_key(token: str, purpose: str) -> bytes:
-    """Return 32 bytes that every process of the cluster can compute before it gives up root, and no
-    job.
+    """Return a key of 32 bytes for one purpose, derived from Ray's token.
+
+    Every process of the cluster can compute it before it gives up root, but no job can.
     """
     return hmac.digest(token.encode(), purpose.encode(), "sha256")

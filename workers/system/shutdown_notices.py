@@ -29,9 +29,7 @@ class ShutdownNotices:
 
         Repeat it as time passes: clocks of different machines are never compared.
         """
-        self._client.internal_kv_put(
-            node_id.encode(), str(left_s).encode(), True, _NODES, TIMEOUT_S
-        )
+        self._put(node_id, str(left_s).encode(), _NODES)
 
     def read(self, node_ids: Iterable[str]) -> dict[str, float]:
         """Return the seconds left for those of the nodes that shut down, or have done so."""
@@ -39,18 +37,20 @@ class ShutdownNotices:
 
     def confirm_end(self, group_key: str, is_saved: bool) -> None:
         """Say that a group no longer needs its nodes, and whether storage has its newest state."""
-        self._client.internal_kv_put(
-            group_key.encode(), b"saved" if is_saved else b"unsaved", True, _GROUPS, TIMEOUT_S
-        )
+        self._put(group_key, b"saved" if is_saved else b"unsaved", _GROUPS)
 
     def read_ends(self, group_keys: Iterable[str]) -> dict[str, bool]:
         """Return ``is_saved`` for those of the groups that have confirmed their end."""
         return {key: value == b"saved" for key, value in self._get(group_keys, _GROUPS).items()}
 
+    def _put(self, name: str, value: bytes, namespace: bytes) -> None:
+        overwrite = True
+        self._client.internal_kv_put(name.encode(), value, overwrite, namespace, TIMEOUT_S)
+
     def _get(self, names: Iterable[str], namespace: bytes) -> dict[str, bytes]:
         keys = [name.encode() for name in names]
-        found = self._client.internal_kv_multi_get(keys, namespace, TIMEOUT_S) if keys else {}
-        return {key.decode(): value for key, value in found.items()}
+        values = self._client.internal_kv_multi_get(keys, namespace, TIMEOUT_S) if keys else {}
+        return {key.decode(): value for key, value in values.items()}
 
 
 def connected_notices() -> ShutdownNotices:

@@ -19,7 +19,6 @@ import sys
 import termios
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Any
 
 from keepstep.common.validation.secret_detection import find_secrets
 from workers.system.descriptors import FOLDER_HANDLE, change_owner, closing_fd
@@ -31,7 +30,7 @@ NO_GROUP = 65534
 RESERVED_GROUP = 65535
 REMOVE_S = 10.0
 JOBS_HOME = "KEEPSTEP_JOBS_HOME"  # HOME of the job's processes
-OF_ROOT = (
+ROOT_LOGIN_PREFIXES = (
     TOKEN_FILE,
     "MAIL",
     "XDG_",
@@ -51,7 +50,7 @@ OF_ROOT = (
     "HF_HOME",
 )
 # They stay, or builds would take packages of the same names from the public index.
-OF_INDEXES = ("UV_", "PIP_")
+INDEX_PREFIXES = ("UV_", "PIP_")
 LOGINS = {
     "AWS_CONFIG_FILE": ".aws/config",
     "AWS_SHARED_CREDENTIALS_FILE": ".aws/credentials",
@@ -67,7 +66,7 @@ TURN_ON_TLS = (
     "start `keepstep head`, `keepstep worker` and the server with RAY_USE_TLS=1, "
     "and without RAY_TLS_* variables"
 )
-_suffix = ""
+_folder_suffix = ""  # ".<uid>" once this process has switched to a project's user
 
 
 class UserSwitchError(Exception):
@@ -75,8 +74,11 @@ class UserSwitchError(Exception):
 
 
 def user_folder(folder: Path) -> Path:
-    """Return the folder that this process uses in the place of one that belongs to Ray's user."""
-    return folder.with_name(folder.name + _suffix)
+    """Return this process's variant of one of KeepStep's folders.
+
+    That is the folder itself, or ``<folder>.<uid>`` after the switch to a project's user.
+    """
+    return folder.with_name(folder.name + _folder_suffix)
 
 
 def folder_of_user(folder: Path, uid: int) -> Path:
@@ -85,44 +87,42 @@ def folder_of_user(folder: Path, uid: int) -> Path:
 
 
 def list_user_folders(folder: Path) -> dict[Path, int]:
-    """Return what ``user_folder`` has made of this folder for the users of projects, each with its
-    user's id.
+    """Return the variants ``<folder>.<uid>`` that the users of projects have, each with its uid.
 
     Empty unless we are root.
     """
-    found = {}
-    for path in folder.parent.glob(f"{folder.name}.[1-9]*") if os.geteuid() == 0 else ():
+    if os.geteuid() != 0:
+        return {}
+    uid_by_folder = {}
+    for path in folder.parent.glob(f"{folder.name}.[1-9]*"):
         with contextlib.suppress(OSError):
-            if stat.S_ISDIR((info := path.lstat()).st_mode) and path == folder_of_user(
-                folder, info.st_uid
-            ):
-                found[path] = info.st_uid
-    return found
+            info = path.lstat()
+            is_named_after_owner = path == folder_of_user(folder, info.st_uid)
+            if stat.S_ISDIR(info.st_mode) and is_named_after_owner:
+                uid_by_folder[path] = info.st_uid
+    return uid_by_folder
 
 
 def remove_as_user(uid: int, paths: Iterable[Path]) -> None:
     """Remove files and folders with the rights of a user, as far as possible."""
     existing = [path for path in paths if os.path.lexists(path)]
-    if existing:
-        with contextlib.suppress(OSError, subprocess.TimeoutExpired):
-            rights: dict[str, Any] = {
-                "user": uid,
-                "group": RESERVED_GROUP,
-                "extra_groups": [],
-                "env": {"PATH": os.defpath},
-                "cwd": "/",
-            }
-            streams: dict[str, Any] = dict.fromkeys(
-                ("stdin", "stdout", "stderr"), subprocess.DEVNULL
-            )
-            subprocess.run(
-                ["rm", "-rf", "--", *existing],
-                start_new_session=True,
-                timeout=REMOVE_S,
-                check=False,
-                **rights,
-                **streams,
-            )
+    if not existing:
+        return
+    with contextlib.suppress(OSError, subprocess.TimeoutExpired):
+        subprocess.run(
+            ["rm", "-rf", "--", *existing],
+            user=uid,
+            group=RESERVED_GROUP,
+            extra_groups=[],
+            env={"PATH": os.defpath},
+            cwd="/",
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+            timeout=REMOVE_S,
+            check=False,
+        )
 
 
 def find_user(name: str) -> pwd.struct_passwd:
@@ -145,7 +145,7 @@ def make_account(name: str, uid: int, home: Path) -> pwd.struct_passwd:
     """
     for kind, find in (("user", pwd.getpwuid), ("group", grp.getgrgid)):
         try:
-            holder = find(uid)[0]
+            holder, *_ = find(uid)  # both kinds of entry begin with their name
         except KeyError:
             continue
         if holder != name:
@@ -168,9 +168,9 @@ def make_nobody() -> pwd.struct_passwd:
 
 
 def device_groups(folder: Path = Path("/dev")) -> set[int]:
-    """Return the groups that a user needs to open this machine's GPUs and RDMA devices, except
-    root's.
+    """Return the groups that a user needs to open this machine's GPUs and RDMA devices.
 
+    These are the groups that can write to a device that others cannot, except root's group.
     Raises OSError.
     """
     devices = [path.stat() for pattern in DEVICES for path in folder.glob(pattern)]
@@ -178,8 +178,9 @@ def device_groups(folder: Path = Path("/dev")) -> set[int]:
 
 
 def check_ray(name: str) -> None:
-    """Raise UserSwitchError unless this process may switch to a user, and that would keep a job out
-    of Ray.
+    """Raise UserSwitchError unless Ray runs as root and requires a token.
+
+    Root can switch to the user ``name``, and the token keeps that user's job out of Ray.
     """
     if os.geteuid() != 0:
         raise UserSwitchError(
@@ -194,9 +195,10 @@ def check_ray(name: str) -> None:
 
 
 def choose_umask(folder: Path) -> bool:
-    """Return whether ``folder`` is shared with the server's group.
+    """Return whether ``folder`` is shared with the server's group. Raises OSError.
 
-    Then let that group read and delete our files. Raises OSError.
+    It is if the group can write in its parent, but others cannot. Then we set the umask so that
+    the group can read and delete our files.
     """
     shared = folder.parent.stat().st_mode & 0o022 == 0o020
     if shared:
@@ -221,7 +223,7 @@ def switch_user(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> 
 
     Raises OSError, and UserSwitchError if the user can read Ray's token.
     """
-    global _suffix
+    global _folder_suffix
     uid = account.pw_uid
     gid = account.pw_gid
     token_file = find_token_file()
@@ -235,7 +237,7 @@ def switch_user(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> 
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_DUMPABLE, 0, 0, 0, 0):
         raise OSError(ctypes.get_errno(), "cannot close this process to debuggers")
     os.setresuid(uid, uid, uid)
-    _suffix = f".{uid}"
+    _folder_suffix = f".{uid}"
     _replace_logins(account)
     if token_file and os.access(token_file, os.R_OK):
         raise UserSwitchError(
@@ -258,7 +260,8 @@ def _leave_terminal() -> None:
 
 def _close_descriptors_on_exec() -> None:
     """Keep what Ray has opened as root, such as its logs, from the programs that libraries start.
-    uvloop does not close it for them.
+
+    uvloop does not close these descriptors for them.
     """
     for descriptor in map(int, os.listdir("/proc/self/fd")):
         if descriptor > 2:
@@ -267,13 +270,13 @@ def _close_descriptors_on_exec() -> None:
 
 
 def _replace_logins(account: pwd.struct_passwd) -> None:
-    """Forget root's logins, and use the user's.
+    """Remove root's credentials from the environment, and point it to the user's.
 
     Libraries run code from files in the home folder, such as the pickle of gcsfs. So this process
-    gets none, only those that it starts.
+    gets no home. Only the job's processes get the user's.
     """
-    secrets = (name for name in find_secrets(os.environ) if not name.startswith(OF_INDEXES))
-    for name in {*secrets, *(name for name in os.environ if name.startswith(OF_ROOT))}:
+    secrets = (name for name in find_secrets(os.environ) if not name.startswith(INDEX_PREFIXES))
+    for name in {*secrets, *(name for name in os.environ if name.startswith(ROOT_LOGIN_PREFIXES))}:
         del os.environ[name]  # the job can read the environment of all that we start
     os.environ.update({name: os.path.join(account.pw_dir, path) for name, path in LOGINS.items()})
     # Or the user's config could name rules, which call methods in botocore.
@@ -286,6 +289,7 @@ def _replace_logins(account: pwd.struct_passwd) -> None:
             "LOGNAME": account.pw_name,
         }
     )
-    config = sys.modules.get("fsspec.config")
-    if config is not None:
-        config.conf.clear()
+    # At its import, fsspec has copied root's settings.
+    fsspec_config = sys.modules.get("fsspec.config")
+    if fsspec_config is not None:
+        fsspec_config.conf.clear()

@@ -13,6 +13,7 @@ from orchestrator.errors import Unavailable
 
 
 def register(app: typer.Typer) -> None:
+    """Add the server's commands to the ``keepstep`` command line."""
     from api.cli.commands import database, join, machine, server
 
     command: Callable[..., None]

@@ -1,4 +1,4 @@
-"""db upgrade, check, backup, restore, release."""
+"""The commands `keepstep db upgrade`, `check`, `backup`, `restore` and `release`."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ def upgrade(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Upgrade the database schema to this version of KeepStep."""
     from orchestrator import maintenance
 
-    chosen = load_settings(state_dir)
-    prepare_state_dir(chosen.state_dir)
-    revision = maintenance.upgrade_database(chosen)
+    settings = load_settings(state_dir)
+    prepare_state_dir(settings.state_dir)
+    revision = maintenance.upgrade_database(settings)
     if as_json:
         show.print_json({"upgraded_to": revision})
     else:
@@ -40,12 +40,12 @@ def check(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """
     from orchestrator import maintenance
 
-    found = maintenance.find_database_drift(load_settings(state_dir))
+    differences = maintenance.find_database_drift(load_settings(state_dir))
     if as_json:
-        show.print_json({"differences": found})
+        show.print_json({"differences": differences})
     else:
-        show.print_line("\n".join(found) or "the tables match this version")
-    if found:
+        show.print_line("\n".join(differences) or "the tables match this version")
+    if differences:
         raise typer.Exit(1)
 
 
@@ -79,7 +79,7 @@ def restore(
     as_json: AsJson = False,
     state_dir: StateDir = None,
 ) -> None:
-    """Make a backup the database. Stop all servers first. A PostgreSQL database must be empty.
+    """Replace the database with a backup. Stop all servers first. PostgreSQL must be empty.
 
     The backup may come from either kind of database. Jobs that were active in it continue from
     their newest checkpoints.
@@ -87,42 +87,44 @@ def restore(
     from orchestrator import backups, maintenance
     from orchestrator.settings import secrets_keys
 
-    chosen = load_settings(state_dir)
-    prepare_state_dir(chosen.state_dir)
+    settings = load_settings(state_dir)
+    prepare_state_dir(settings.state_dir)
     _clean_up_on_sigterm()
-    done, previous = backups.restore_database(chosen, file, force)
+    restored, old_database = backups.restore_database(settings, file, force)
     try:
-        maintenance.try_secrets(chosen, secrets_keys(chosen, False))
+        maintenance.try_secrets(settings, secrets_keys(settings, make=False))
     except Locked as error:
         show.print_remark(f"warning: {error}")
     if as_json:
-        show.print_json(asdict(done) | {"previous": previous})
+        show.print_json(asdict(restored) | {"previous": old_database})
         return
     show.print_line(
-        f"restored {file}" + (f"; the old database is now in {previous}" if previous else "")
+        f"restored {file}"
+        + (f"; the old database is now in {old_database}" if old_database else "")
     )
-    if done.continuing:
+    if restored.continuing:
         show.print_line(
             "These jobs continue when a server starts, even if you stopped them after the "
-            f"backup: {', '.join(done.continuing)}"
+            f"backup: {', '.join(restored.continuing)}"
         )
-    if done.missing:
+    if restored.missing:
         show.print_line(
             "The folders of these jobs are gone. "
-            f"Active ones get suspended: {', '.join(done.missing)}"
+            f"Active ones get suspended: {', '.join(restored.missing)}"
         )
-    if done.unknown:
+    if restored.unknown:
         show.print_line(
             "These jobs are not in the backup. "
-            f"A server ends them if they run, and their folders stay: {', '.join(done.unknown)}"
+            f"A server ends them if they run, and their folders stay: {', '.join(restored.unknown)}"
         )
-    for job_id, problem in done.unreadable.items():
+    for job_id, problem in restored.unreadable.items():
         show.print_remark(
             f"warning: job {job_id} may lack the checkpoints and pins since the backup: {problem}"
         )
 
 
 def _clean_up_on_sigterm() -> None:
+    """Turn SIGTERM into SystemExit, so that ``finally`` blocks still run."""
     signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
 
 

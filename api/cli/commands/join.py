@@ -1,4 +1,4 @@
-"""join."""
+"""The command `keepstep join`, which adds this machine to a cluster."""
 
 from __future__ import annotations
 
@@ -72,12 +72,14 @@ def join(
     machine = MachineOptions(address, cpus, gpus, memory_gb, labels=parse_labels(label), name=name)
     join_token = token or os.environ.get(TOKEN_VARIABLE, "")
     if url is not None and service and systemd.is_running(units.NODE):
+        # The node service already runs, and gets a new cluster or new options.
         node_service.replace_membership(folder, url, join_token, machine, say)
     elif url is not None:
         membership.require_no_node(folder)
         say("checking this machine ...")
         membership.save_membership(folder, join_client.request_membership(url, join_token, machine))
     elif token is not None or machine != MachineOptions():
+        # Without a URL, the saved membership is reused, so these options would be ignored.
         raise SettingsError(
             "URL: is missing; add your options to the line that `keepstep node add` prints on "
             "the server"
@@ -92,27 +94,33 @@ def join(
         show.print_line(f"this machine has joined {head}, and rejoins at each boot")
 
 
-def _choose_service_folder(given: Path | None) -> Path:
+def _choose_service_folder(state_dir_option: Path | None) -> Path:
+    """Return the node service's state folder, and load the service's saved environment."""
     systemd.require_root_and_systemd()
-    folder = state_folder(systemd.find_state_dir(units.NODE, given))
+    folder = state_folder(systemd.find_state_dir(units.NODE, state_dir_option))
     systemd.adopt_environment(units.NODE, folder)
     return folder
 
 
 def _run_member(folder: Path, as_json: bool, has_token: bool) -> None:
+    """Run this machine as a node of the cluster that it has joined, until it is stopped.
+
+    ``has_token``: whether this process was given a join token.
+    """
     from api.cli.node_supervisor import NodeStartOptions, NodeSupervisor
     from api.joining import membership
 
     member = membership.load_membership(folder)
     environment = _node_environment()
-    if has_token or environment != dict(os.environ):
+    has_private_variables = environment != dict(os.environ)
+    if has_token or has_private_variables:
         _restart_without_secrets(folder, as_json, environment)
     with membership.hold_node_lock(folder):
-        order = NodeStartOptions(
+        start_options = NodeStartOptions(
             machine=member.machine, head=member.head, as_json=as_json, log=folder / "node.log"
         )
         notify = systemd.take_notifier()
-        NodeSupervisor(order, os.environ | member.ray_variables, notify).run()
+        NodeSupervisor(start_options, os.environ | member.ray_variables, notify).run()
 
 
 def _node_environment() -> dict[str, str]:
@@ -134,8 +142,9 @@ def _node_environment() -> dict[str, str]:
 
 
 def _restart_without_secrets(folder: Path, as_json: bool, environment: dict[str, str]) -> NoReturn:
-    """Replace this process, because jobs can read its arguments, and perhaps its first environment,
-    in /proc.
+    """Replace this process with a `keepstep join` that has no secrets.
+
+    Jobs can read the arguments of this process in /proc, and perhaps its first environment.
     """
     sys.stderr.flush()
     command = [
@@ -146,6 +155,7 @@ def _restart_without_secrets(folder: Path, as_json: bool, environment: dict[str,
         "join",
         "--state-dir",
         str(folder),
-        *["--json"] * as_json,
     ]
+    if as_json:
+        command.append("--json")
     os.execve(sys.executable, command, environment)

@@ -1,4 +1,4 @@
-"""head, worker, record."""
+"""The commands `keepstep head`, `worker` and `record`, which run on one machine of a cluster."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from keepstep.cli.commands.options import AsJson
 from keepstep.cli.output import show
 from keepstep.client.errors import SettingsError
 
-NO_TLS = (
+NO_TLS_WARNING = (
     "warning: tokens and secrets cross the network in clear, "
     "and projects cannot have Unix users. Set RAY_USE_TLS=1 on all machines"
 )
@@ -148,11 +148,13 @@ def worker(
 
 def parse_labels(texts: list[str] | None) -> dict[str, str]:
     """Parse the values of --label. Raises SettingsError."""
-    pairs = [text.partition("=") for text in texts or ()]
-    bad = ["".join(pair) for pair in pairs if not (pair[0] and pair[1])]
-    if bad:
-        raise SettingsError(f"--label: {bad[0]!r} must have the form NAME=VALUE")
-    return {name: value for name, _, value in pairs}
+    labels = {}
+    for text in texts or ():
+        name, separator, value = text.partition("=")
+        if not name or not separator:
+            raise SettingsError(f"--label: {text!r} must have the form NAME=VALUE")
+        labels[name] = value
+    return labels
 
 
 def record(
@@ -190,5 +192,5 @@ def _announce_start(as_json: bool) -> None:
 
     if not as_json:
         if not ray_tls.is_enabled():
-            show.print_remark(NO_TLS)
+            show.print_remark(NO_TLS_WARNING)
         show.print_remark("starting ...")

@@ -1,4 +1,4 @@
-"""up, api, reconciler, down, doctor, demo.
+"""The commands `keepstep up`, `api`, `reconciler`, `down`, `doctor` and `demo`.
 
 Modules that only a server needs are imported where they are used, so that `keepstep --help` is
 fast.
@@ -37,7 +37,11 @@ if TYPE_CHECKING:
 DOWN_SIGNAL = signal.SIGINT
 SLOW_START_S = 20.0  # print the reason if a start takes longer
 RECONCILER_PORT = 8766
-PARTS = {ServerRole.UP: "", ServerRole.API: "'s API", ServerRole.RECONCILER: "'s reconciler"}
+NAME_SUFFIXES = {
+    ServerRole.UP: "",
+    ServerRole.API: "'s API",
+    ServerRole.RECONCILER: "'s reconciler",
+}
 GOODBYE = {
     ServerRole.UP: (
         "\nserver stopped. Jobs keep running: `keepstep up` manages them again. "
@@ -113,34 +117,39 @@ def up(
         from api.cli.service.server import choose_state_dir
 
         state_dir = choose_state_dir(state_dir)
-    chosen = load_settings(state_dir, port=port, host=host, storage=storage)
-    if nodes == 0 and chosen.cluster_host is None:
+    settings = load_settings(state_dir, port=port, host=host, storage=storage)
+    if nodes == 0 and settings.cluster_host is None:
         raise typer.BadParameter(
             "with 0 nodes, only other machines can train; add `--host ADDRESS`",
             param_hint="'--nodes'",
         )
     if service:
-        _install_service(chosen, as_json, nodes, gpus_per_node)
+        _install_service(settings, as_json, nodes, gpus_per_node)
     else:
         _serve(
-            chosen, ServerRole.UP, as_json, nodes, gpus_per_node, adopts_storage=storage is not None
+            settings,
+            ServerRole.UP,
+            as_json,
+            nodes,
+            gpus_per_node,
+            adopts_storage=storage is not None,
         )
 
 
 def _install_service(
-    chosen: ServerSettings, as_json: bool, nodes: int | None, gpus_per_node: int | None
+    settings: ServerSettings, as_json: bool, nodes: int | None, gpus_per_node: int | None
 ) -> None:
+    """Install and start the server as a systemd service, and print how to reach it."""
     from api.cli.service import server
 
-    running = server.install_server_service(
-        chosen, nodes, gpus_per_node, (lambda _: None) if as_json else show.print_remark
-    )
-    invitation = server.fetch_invitation(running) if chosen.cluster_host else None
+    say = (lambda _: None) if as_json else show.print_remark
+    running = server.install_server_service(settings, nodes, gpus_per_node, say)
+    invitation = server.fetch_invitation(running) if settings.cluster_host else None
     if as_json:
         show.print_json(
             {
                 "address": running.address,
-                "state_dir": str(chosen.state_dir),
+                "state_dir": str(settings.state_dir),
                 "pid": running.pid,
                 "join": invitation,
             }
@@ -148,12 +157,12 @@ def _install_service(
         return
     show.print_line(
         f"KeepStep listens at {running.address}, and starts at each boot.\n"
-        f"State folder: {chosen.state_dir}"
+        f"State folder: {settings.state_dir}"
     )
     show.print_line("As root, `keepstep open` signs you in, and `keepstep down` stops it.")
     if invitation:
         show_invitation(invitation)
-    obstacle = explain_join_obstacle(chosen)
+    obstacle = explain_join_obstacle(settings)
     if obstacle:
         show.print_remark(obstacle)
 
@@ -190,78 +199,88 @@ def reconciler(
 
 
 def _serve(
-    chosen: ServerSettings,
+    settings: ServerSettings,
     role: ServerRole,
     as_json: bool,
     nodes: int | None = None,
     gpus_per_node: int | None = None,
     adopts_storage: bool = False,
 ) -> None:
+    """Run the server in the foreground until a signal stops it. Then end the process."""
     from api.server.serve import StartupInterrupt, serve
 
-    notify = systemd.take_notifier()
+    notify_systemd = systemd.take_notifier()
 
-    def ready(address: str, invitation: Invitation | None) -> None:
-        slow.cancel()
-        if notify:
-            notify(address)
+    def announce_ready(address: str, invitation: Invitation | None) -> None:
+        slow_start_timer.cancel()
+        if notify_systemd:
+            notify_systemd(address)
         if _prints_to_journal():
             invitation = None
-        if as_json:
-            show.print_json(
-                {
-                    "address": address,
-                    "state_dir": str(chosen.state_dir),
-                    "pid": os.getpid(),
-                    "join": invitation,
-                }
-            )
-        else:
-            show.print_line(f"KeepStep{PARTS[role]} listens at {address}")
-            if role is not ServerRole.RECONCILER:
-                show.print_line(
-                    "Open that address in a browser, or run `keepstep open`, "
-                    "which also signs you in."
-                )
-            show.print_line(
-                f"State folder: {chosen.state_dir}\nCtrl-C stops it; jobs keep running."
-            )
-            if invitation:
-                show_invitation(invitation)
-            elif chosen.cluster_host:
-                show.print_line("To add a machine, run `keepstep node add`.")
+        _print_server_address(settings, role, address, invitation, as_json)
         sys.stdout.flush()
-        obstacle = explain_join_obstacle(chosen)
+        obstacle = explain_join_obstacle(settings)
         if obstacle:
             say(obstacle)
 
     say = (lambda _: None) if as_json else show.print_remark
     say("starting ...")
-    slow = threading.Timer(SLOW_START_S, _explain_slow_start)
-    slow.daemon = True
-    slow.start()
+    slow_start_timer = threading.Timer(SLOW_START_S, _explain_slow_start)
+    slow_start_timer.daemon = True
+    slow_start_timer.start()
     try:
         stopped_by = serve(
-            chosen,
+            settings,
             role,
-            ready,
+            announce_ready,
             nodes,
             gpus_per_node,
             adopts_storage=adopts_storage,
-            as_service=notify is not None,
+            as_service=notify_systemd is not None,
             say=say,
         )
     except StartupInterrupt:
         show.print_remark("\nstopped before the server was ready")
         raise typer.Exit(show.INTERRUPTED) from None
     finally:
-        slow.cancel()
-    # A service may stop the jobs next.
-    show.print_remark("server stopped" if notify else GOODBYE[role])
+        slow_start_timer.cancel()
+    # A service may stop the jobs next, so it must not say that they keep running.
+    show.print_remark("server stopped" if notify_systemd else GOODBYE[role])
     # Everything is closed. A normal exit waits for all threads, and a thread stuck on unresponsive
     # storage never ends.
     logging.shutdown()
-    os._exit(choose_exit_code(role is ServerRole.UP and notify is not None, stopped_by))
+    is_service = role is ServerRole.UP and notify_systemd is not None
+    os._exit(choose_exit_code(is_service, stopped_by))
+
+
+def _print_server_address(
+    settings: ServerSettings,
+    role: ServerRole,
+    address: str,
+    invitation: Invitation | None,
+    as_json: bool,
+) -> None:
+    """Print where the server listens, and how other machines can join it."""
+    if as_json:
+        show.print_json(
+            {
+                "address": address,
+                "state_dir": str(settings.state_dir),
+                "pid": os.getpid(),
+                "join": invitation,
+            }
+        )
+        return
+    show.print_line(f"KeepStep{NAME_SUFFIXES[role]} listens at {address}")
+    if role is not ServerRole.RECONCILER:
+        show.print_line(
+            "Open that address in a browser, or run `keepstep open`, which also signs you in."
+        )
+    show.print_line(f"State folder: {settings.state_dir}\nCtrl-C stops it; jobs keep running.")
+    if invitation:
+        show_invitation(invitation)
+    elif settings.cluster_host:
+        show.print_line("To add a machine, run `keepstep node add`.")
 
 
 def choose_exit_code(is_service: bool, stopped_by: int | None) -> int:
@@ -273,21 +292,21 @@ def choose_exit_code(is_service: bool, stopped_by: int | None) -> int:
     return 128 + signal.SIGTERM if is_service and stopped_by != DOWN_SIGNAL else 0
 
 
-def explain_join_obstacle(chosen: ServerSettings) -> str | None:
+def explain_join_obstacle(settings: ServerSettings) -> str | None:
     """Return what keeps other machines out, if the user seems to expect them."""
-    if chosen.ray_address is None and chosen.host in ("0.0.0.0", "::"):
+    if settings.ray_address is None and settings.host in ("0.0.0.0", "::"):
         return (
-            f"With {chosen.host}, other machines reach only the API. "
+            f"With {settings.host}, other machines reach only the API. "
             "To let them join, give `--host` this machine's address."
         )
-    if not (chosen.ray_address or chosen.cluster_host) and saved_options.load_network(
-        chosen.state_dir
-    ):
+    is_local_only = not (settings.ray_address or settings.cluster_host)
+    # A saved network shows that an earlier start was open to other machines.
+    if is_local_only and saved_options.load_network(settings.state_dir):
         return (
             "Machines that had joined stay out, and jobs that need them wait. "
             "To let them back in, restart with `--host` as before."
         )
-    if chosen.cluster_host and chosen.storage == chosen.default_storage:
+    if settings.cluster_host and settings.storage == settings.default_storage:
         return (
             "The storage is in the state folder, but machines that join need a shared one. "
             "Restart with `--storage FOLDER_OR_BUCKET`; the files of your jobs come along."
@@ -335,46 +354,56 @@ def down(
     """
     from orchestrator import maintenance
 
-    chosen = load_settings(state_dir)
+    settings = load_settings(state_dir)
     say = (lambda _: None) if as_json else show.print_remark
     if force and save_jobs:
         raise SettingsError("--force saves nothing, so it does not go with --save-jobs; choose one")
     if not force:
-        maintenance.require_own_cluster(chosen)
-    ended = [name for name in server_record.NAMES if _stop_process(chosen, name)]
+        maintenance.require_own_cluster(settings)
+    stopped_processes = [name for name in server_record.NAMES if _stop_process(settings, name)]
     # Hold the lock, so that no server starts on this cluster while it is being stopped.
     with (
-        server_record.hold_state_lock(chosen.state_dir)
-        if chosen.state_dir.is_dir()
+        server_record.hold_state_lock(settings.state_dir)
+        if settings.state_dir.is_dir()
         else nullcontext()
     ):
-        had_cluster, jobs = maintenance.end_cluster(chosen, not force, say)
-        saved_options.forget_host(chosen.state_dir)
-        jobs += maintenance.save_jobs(chosen, say) if save_jobs and chosen.ray_address else []
+        had_cluster, stopped_jobs = maintenance.end_cluster(settings, save=not force, say=say)
+        saved_options.forget_host(settings.state_dir)
+        if save_jobs and settings.ray_address:
+            stopped_jobs += maintenance.save_jobs(settings, say)
     if as_json:
-        gone = {name: name in ended for name in server_record.NAMES}
-        show.print_json({**gone, "cluster": had_cluster, "jobs": [job.id for job in jobs]})
-    elif ended or had_cluster or jobs:
-        show.print_line(f"stopped: {' and '.join([*ended, *['cluster'] * had_cluster]) or 'jobs'}")
-        for job in jobs:
+        was_stopped = {name: name in stopped_processes for name in server_record.NAMES}
+        show.print_json(
+            {**was_stopped, "cluster": had_cluster, "jobs": [job.id for job in stopped_jobs]}
+        )
+    elif stopped_processes or had_cluster or stopped_jobs:
+        stopped_parts = list(stopped_processes)
+        if had_cluster:
+            stopped_parts.append("cluster")
+        show.print_line(f"stopped: {' and '.join(stopped_parts) or 'jobs'}")
+        for job in stopped_jobs:
             show.print_remark(f"{job.id} ({job.name}) was still running: {job.message}")
     else:
-        show.print_line(f"nothing is running on the state folder {chosen.state_dir}")
+        show.print_line(f"nothing is running on the state folder {settings.state_dir}")
 
 
-def _stop_process(chosen: ServerSettings, name: str) -> bool:
-    """Stop the process of that name on the state folder. Return whether there was one."""
-    found = read_server_record(chosen.state_dir, name)
-    process = server_record.find_process(found) if found else None
-    if process is None or not server_record.is_lock_held(chosen.state_dir, name):
-        if server_record.is_lock_held(chosen.state_dir, name):
+def _stop_process(settings: ServerSettings, name: str) -> bool:
+    """Stop the server or reconciler that runs on the state folder. Return whether there was one.
+
+    Such a process holds its lock until it has stopped. It is killed if that takes too long.
+    """
+    record = read_server_record(settings.state_dir, name)
+    process = server_record.find_process(record) if record else None
+    if process is None or not server_record.is_lock_held(settings.state_dir, name):
+        if server_record.is_lock_held(settings.state_dir, name):
+            # Some process holds the lock, but no record says which one.
             raise SettingsError(
-                f"a {name} is starting or stopping on {chosen.state_dir}; try again"
+                f"a {name} is starting or stopping on {settings.state_dir}; try again"
             )
         return False
     process.send_signal(DOWN_SIGNAL)
     deadline = time.monotonic() + server_record.STOP_S
-    while server_record.is_lock_held(chosen.state_dir, name):
+    while server_record.is_lock_held(settings.state_dir, name):
         if time.monotonic() > deadline:
             process.kill()
         try:
@@ -409,13 +438,13 @@ def doctor(
         raise typer.Exit(run_gpu_doctor(as_json))
     from api.cli.doctor import examine_all
 
-    chosen = load_settings(state_dir)
-    if (chosen.state_dir / LOGIN_FILE).exists() and not as_json:
+    settings = load_settings(state_dir)
+    if (settings.state_dir / LOGIN_FILE).exists() and not as_json:
         show.print_remark(
             "These checks do not use your login. "
             "If its server is on another machine, run `keepstep doctor` there."
         )
-    findings = examine_all(chosen)
+    findings = examine_all(settings)
     if as_json:
         show.print_json_items(asdict(finding) for finding in findings)
     else:

@@ -14,9 +14,10 @@ if TYPE_CHECKING:
     from orchestrator.settings import ServerSettings
 
 
-def load_settings(state_dir: Path | None, **chosen: Any) -> ServerSettings:
+def load_settings(state_dir: Path | None, **overrides: Any) -> ServerSettings:
+    """Return the server's settings, including those saved for its systemd service."""
     from api.cli.service import systemd, units
     from orchestrator.settings import load_server_settings
 
     systemd.adopt_environment(units.SERVER, state_folder(state_dir))
-    return load_server_settings(state_dir, **chosen)
+    return load_server_settings(state_dir, **overrides)

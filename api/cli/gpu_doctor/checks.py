@@ -76,18 +76,13 @@ class DoctorJobResult:
         )
 
     def failure(self, name: str, detail: str, remedy: str = REPORT) -> AcceptanceCheck:
-        incidents = [
-            line
-            for each in self.incidents[:2]
-            for line in (each["message"], *each["excerpt"].splitlines()[-EXCERPT_LINES:])
-        ]
-        return AcceptanceCheck(
-            name,
-            "fail",
-            detail,
-            remedy,
-            "\n".join([*incidents, *self.log.splitlines()[-EXCERPT_LINES:]]),
-        )
+        """Return a failed check, with excerpts of this job's first incidents and of its log."""
+        lines = []
+        for incident in self.incidents[:2]:
+            lines.append(incident["message"])
+            lines += incident["excerpt"].splitlines()[-EXCERPT_LINES:]
+        lines += self.log.splitlines()[-EXCERPT_LINES:]
+        return AcceptanceCheck(name, "fail", detail, remedy, excerpt="\n".join(lines))
 
 
 def judge_machine(
@@ -110,9 +105,8 @@ def judge_machine(
             "check that `nvidia-smi` or `amd-smi` lists GPUs, that the driver suits torch, "
             "and that no *_VISIBLE_DEVICES hides them"
         )
-        yield AcceptanceCheck(
-            "GPUs", "fail", f"PyTorch finds no GPU{': ' * bool(error)}{error}", remedy
-        )
+        detail = f"PyTorch finds no GPU: {error}" if error else "PyTorch finds no GPU"
+        yield AcceptanceCheck("GPUs", "fail", detail, remedy)
     elif taken:
         remedy = "stop `keepstep join` or its service, or run `keepstep down`. Then try again"
         yield AcceptanceCheck(
@@ -140,71 +134,20 @@ def judge_machine(
 
 
 def choose_state_bytes(gpus: Sequence[DetectedGpu], free_bytes: int) -> int:
-    """Return the size of the training state.
+    """Return how large the test job's training state should be on this machine.
 
-    ``free_bytes``: in shared memory and on disk. Both hold several copies.
+    ``free_bytes``: the free space in shared memory and on disk. Both hold several copies.
     """
-    return max(
-        8 * MIB, min(len(gpus) * GIB, 4 * GIB, free_bytes // 8, *(gpu.memory // 6 for gpu in gpus))
-    )
+    wanted_bytes = min(len(gpus) * GIB, 4 * GIB)
+    limits_bytes = [free_bytes // 8, *(gpu.memory // 6 for gpu in gpus)]
+    return max(8 * MIB, min(wanted_bytes, *limits_bytes))
 
 
 def judge_training(job: DoctorJobResult, gpus: Sequence[str]) -> Iterator[AcceptanceCheck]:
-    """Judge the undisturbed job."""
-    weights = job.values("weights")
-    used = job.values("gpu")
-    stalls = job.values("stall_s")
-    if job.problem or job.incidents or not weights:
-        problem = job.problem or (
-            "it needed a restart" if job.incidents else "a rank reported no weights"
-        )
-        yield job.failure(
-            "training",
-            problem,
-            "read the log excerpt. For errors of NCCL, run this again with NCCL_DEBUG=INFO",
-        )
-    elif len(set(weights)) > 1 or not all(job.values("finite")):
-        detail = "the weights differ between ranks, or are not finite"
-        yield job.failure(
-            "training", detail, "test the GPUs and their links, for example with `dcgmi diag -r 3`"
-        )
-    else:
-        yield AcceptanceCheck(
-            "training",
-            "pass",
-            f"DDP with dropout on {_format_count(len(gpus), 'GPU')} ends with weights {weights[0]}",
-        )
-    if not used:
-        yield AcceptanceCheck("own GPU", "skipped", "not every rank has started")
-    elif set(used) != set(gpus):
-        yield job.failure(
-            "own GPU",
-            f"the ranks use {', '.join(gpu or 'the CPU' for gpu in used)} instead of GPU "
-            f"{', '.join(gpus)}",
-        )
-    else:
-        yield AcceptanceCheck(
-            "own GPU",
-            "pass",
-            ", ".join(f"rank {rank} on GPU {gpu}" for rank, gpu in enumerate(used)),
-        )
-    if job.warnings:
-        yield job.failure("snapshot", job.warnings[0], f"follow that warning, or {REPORT}")
-    elif stalls:
-        stall = max(stalls)
-        size = job.ranks[0]["bytes"]
-        detail = (
-            f"stalls training for {stall * 1000:.0f} ms: {size / MIB:.0f} MiB at "
-            f"{size / stall / 1e9:.2f} GB/s"
-        )
-        yield AcceptanceCheck(
-            "snapshot",
-            "pass",
-            detail,
-            figures={"stall_s": stall, "bytes": size, "gb_per_s": size / stall / 1e9},
-        )
-    else:
-        yield AcceptanceCheck("snapshot", "skipped", "training did not finish")
+    """Judge the undisturbed job. ``gpus``: the ids of the GPUs that it was given."""
+    yield _judge_final_weights(job, len(gpus))
+    yield _judge_gpu_assignment(job, gpus)
+    yield _judge_snapshot(job)
     if len(gpus) == 1:
         yield AcceptanceCheck(
             "collectives",
@@ -212,6 +155,58 @@ def judge_training(job: DoctorJobResult, gpus: Sequence[str]) -> Iterator[Accept
             "one GPU cannot show traffic between GPUs, a hang in a collective, "
             "or blame among ranks",
         )
+
+
+def _judge_final_weights(job: DoctorJobResult, gpu_count: int) -> AcceptanceCheck:
+    """Check that the job needed no restart, and that all ranks have equal, finite weights."""
+    weights = job.values("weights")
+    remedy = "read the log excerpt. For errors of NCCL, run this again with NCCL_DEBUG=INFO"
+    if job.problem:
+        return job.failure("training", job.problem, remedy)
+    if job.incidents:
+        return job.failure("training", "it needed a restart", remedy)
+    if not weights:
+        return job.failure("training", "a rank reported no weights", remedy)
+    if len(set(weights)) > 1 or not all(job.values("finite")):
+        detail = "the weights differ between ranks, or are not finite"
+        return job.failure(
+            "training", detail, "test the GPUs and their links, for example with `dcgmi diag -r 3`"
+        )
+    detail = f"DDP with dropout on {_format_count(gpu_count, 'GPU')} ends with weights {weights[0]}"
+    return AcceptanceCheck("training", "pass", detail)
+
+
+def _judge_gpu_assignment(job: DoctorJobResult, gpus: Sequence[str]) -> AcceptanceCheck:
+    """Check that the ranks used exactly the GPUs that the job was given."""
+    used_gpus = job.values("gpu")
+    if not used_gpus:
+        return AcceptanceCheck("own GPU", "skipped", "not every rank has started")
+    if set(used_gpus) != set(gpus):
+        return job.failure(
+            "own GPU",
+            f"the ranks use {', '.join(gpu or 'the CPU' for gpu in used_gpus)} instead of GPU "
+            f"{', '.join(gpus)}",
+        )
+    detail = ", ".join(f"rank {rank} on GPU {gpu}" for rank, gpu in enumerate(used_gpus))
+    return AcceptanceCheck("own GPU", "pass", detail)
+
+
+def _judge_snapshot(job: DoctorJobResult) -> AcceptanceCheck:
+    """Check that snapshots caused no warning, and report how long one stalls training."""
+    if job.warnings:
+        return job.failure("snapshot", job.warnings[0], f"follow that warning, or {REPORT}")
+    stalls_s = job.values("stall_s")
+    if not stalls_s:
+        return AcceptanceCheck("snapshot", "skipped", "training did not finish")
+    stall_s = max(stalls_s)
+    size_bytes = job.ranks[0]["bytes"]
+    gb_per_s = size_bytes / stall_s / 1e9
+    detail = (
+        f"stalls training for {stall_s * 1000:.0f} ms: {size_bytes / MIB:.0f} MiB at "
+        f"{gb_per_s:.2f} GB/s"
+    )
+    figures = {"stall_s": stall_s, "bytes": size_bytes, "gb_per_s": gb_per_s}
+    return AcceptanceCheck("snapshot", "pass", detail, figures=figures)
 
 
 def judge_fault(
@@ -225,69 +220,79 @@ def judge_fault(
 
 
 def _judge_verdict(fault: str, job: DoctorJobResult) -> AcceptanceCheck:
+    """Check that KeepStep noticed the fault, named its cause, and blamed the right rank."""
     name = f"{fault}: verdict"
-    (kind, cause) = EXPECTED[fault]
-    victim = len(job.ranks) - 1
+    expected_class, expected_cause = EXPECTED[fault]
+    victim_rank = len(job.ranks) - 1
     if not job.incidents:
         return job.failure(name, f"no incident: {job.problem or 'the job succeeded'}")
-    first = job.incidents[0]
-    found = f"{first['class']}, {first['cause']}, rank {first['blamed_rank']}"
-    if (first["class"], first["cause"], first["blamed_rank"]) != (kind, cause, victim):
-        return job.failure(name, f"{found} instead of {kind}, {cause}, rank {victim}")
-    if "halfway" not in job.ranks[victim] or first["drill"] != (
-        None if fault == "assert" else fault
+    incident = job.incidents[0]
+    verdict = f"{incident['class']}, {incident['cause']}, rank {incident['blamed_rank']}"
+    if (incident["class"], incident["cause"], incident["blamed_rank"]) != (
+        expected_class,
+        expected_cause,
+        victim_rank,
     ):
-        return job.failure(name, f"{found}, but the test did not cause this failure")
-    if fault == "assert":
-        return AcceptanceCheck(name, "pass", f"{found}, after step {first['last_step']}")
-    seconds = first["phases_ms"].get("detect", HANG_S * 1000) / 1000
-    if fault == "hang" and seconds >= HANG_S:
         return job.failure(
-            name, f"{found}, but only the time limit of {HANG_S} s ended the hang", NO_PROOF
+            name, f"{verdict} instead of {expected_class}, {expected_cause}, rank {victim_rank}"
+        )
+    # The fault comes halfway through training. The script asserts by itself; drills do the rest.
+    expected_drill = None if fault == "assert" else fault
+    if "halfway" not in job.ranks[victim_rank] or incident["drill"] != expected_drill:
+        return job.failure(name, f"{verdict}, but the test did not cause this failure")
+    if fault == "assert":
+        return AcceptanceCheck(name, "pass", f"{verdict}, after step {incident['last_step']}")
+    detect_s = incident["phases_ms"].get("detect", HANG_S * 1000) / 1000
+    if fault == "hang" and detect_s >= HANG_S:
+        return job.failure(
+            name, f"{verdict}, but only the time limit of {HANG_S} s ended the hang", NO_PROOF
         )
     return AcceptanceCheck(
         name,
         "pass",
-        f"{found}, {'proved' if fault == 'hang' else 'noticed'} in {seconds:.2f} s",
-        figures={"detect_s": seconds},
+        f"{verdict}, {'proved' if fault == 'hang' else 'noticed'} in {detect_s:.2f} s",
+        figures={"detect_s": detect_s},
     )
 
 
 def _judge_recovery(name: str, job: DoctorJobResult) -> AcceptanceCheck:
+    """Check that the job continued from memory after one restart, and lost almost no steps."""
     if not job.incidents:
         return AcceptanceCheck(name, "skipped", "there was no incident")
-    first = job.incidents[0]
-    seconds = first["recovery_seconds"]
-    lost = first["lost_steps"]
-    if job.problem or seconds is None or lost is None or len(job.incidents) > 1:
+    incident = job.incidents[0]
+    recovery_s = incident["recovery_seconds"]
+    lost_steps = incident["lost_steps"]
+    if job.problem or recovery_s is None or lost_steps is None or len(job.incidents) > 1:
         return job.failure(name, job.problem or "training did not continue after one restart")
-    found = f"{_format_count(lost, 'step')} lost, state from {first['restored_from']}"
-    if lost > MAX_LOST_STEPS or first["restored_from"] != "memory":
+    summary = f"{_format_count(lost_steps, 'step')} lost, state from {incident['restored_from']}"
+    if lost_steps > MAX_LOST_STEPS or incident["restored_from"] != "memory":
         return job.failure(
             name,
-            f"{found}; expected at most {MAX_LOST_STEPS}, from memory",
+            f"{summary}; expected at most {MAX_LOST_STEPS}, from memory",
             f"check the room in /dev/shm, or {REPORT}",
         )
-    phases = ", ".join(f"{phase} {ms / 1000:.2f}" for phase, ms in first["phases_ms"].items())
+    phases = ", ".join(f"{phase} {ms / 1000:.2f}" for phase, ms in incident["phases_ms"].items())
     return AcceptanceCheck(
         name,
         "pass",
-        f"{seconds:.2f} s ({phases}), {found}",
-        figures={"recovery_s": seconds, "lost_steps": lost},
+        f"{recovery_s:.2f} s ({phases}), {summary}",
+        figures={"recovery_s": recovery_s, "lost_steps": lost_steps},
     )
 
 
 def _judge_weights(
     name: str, job: DoctorJobResult, undisturbed: DoctorJobResult
 ) -> AcceptanceCheck:
-    found = job.values("weights")
+    """Check that the job with the fault ended with the same weights as the undisturbed job."""
+    actual = job.values("weights")
     expected = undisturbed.values("weights")
-    if not (found and expected and job.incidents):
+    if not (actual and expected and job.incidents):
         return AcceptanceCheck(
             name, "skipped", "this needs a finished run with the fault, and one without"
         )
-    if found == expected:
-        return AcceptanceCheck(name, "pass", f"{found[0]}, equal to the undisturbed run")
+    if actual == expected:
+        return AcceptanceCheck(name, "pass", f"{actual[0]}, equal to the undisturbed run")
+    # Each rank also reports its weights halfway, just before the fault.
     if job.values("halfway") != undisturbed.values("halfway"):
         remedy = (
             "these GPUs do not repeat their own results. Run this again with NCCL_ALGO=Ring. "
@@ -298,10 +303,10 @@ def _judge_weights(
         )
     return job.failure(
         name,
-        f"{', '.join(dict.fromkeys(found))} instead of {expected[0]}, "
+        f"{', '.join(dict.fromkeys(actual))} instead of {expected[0]}, "
         "although they were equal before the fault",
     )
 
 
 def _format_count(number: int, noun: str) -> str:
-    return f"{number} {noun}{'s' * (number != 1)}"
+    return f"1 {noun}" if number == 1 else f"{number} {noun}s"

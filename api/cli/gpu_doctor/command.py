@@ -29,7 +29,7 @@ from keepstep.accelerators.vendors import NUMBERING, VENDORS
 from keepstep.cli.output import show
 from keepstep.system.free_memory import free_bytes
 
-LIMIT_S = 25 * 60  # more than the limits of all steps together
+TIME_LIMIT_S = 25 * 60  # more than the limits of all steps together
 
 
 def run_gpu_doctor(as_json: bool) -> int:
@@ -43,17 +43,14 @@ def run_gpu_doctor(as_json: bool) -> int:
     facts: dict[str, str] = {}
     checks: list[AcceptanceCheck] = []
     try:
-        with time_limit(LIMIT_S):
-            found, gpus = machine.find_gpus()
-            facts = machine.describe_machine(found["versions"], gpus or [])
-            checks += judge_machine(gpus, found["error"], machine.cluster_has_gpus())
+        with time_limit(TIME_LIMIT_S):
+            inventory, gpus = machine.find_gpus()
+            facts = machine.describe_machine(inventory["versions"], gpus or [])
+            checks += judge_machine(gpus, inventory["error"], machine.cluster_has_gpus())
             if gpus and _has_passed(checks):
-                _run_checks(
-                    [gpu for gpu in gpus if not gpu.in_use],
-                    found["variable"],
-                    checks,
-                    (lambda _: None) if as_json else show.print_remark,
-                )
+                idle_gpus = [gpu for gpu in gpus if not gpu.in_use]
+                progress = (lambda _: None) if as_json else show.print_remark
+                _run_checks(idle_gpus, inventory["variable"], checks, progress)
     except KeyboardInterrupt:
         checks.append(
             AcceptanceCheck(
@@ -68,35 +65,38 @@ def run_gpu_doctor(as_json: bool) -> int:
 
 def _run_checks(
     gpus: Sequence[DetectedGpu],
-    variable: str,
+    visibility_variable: str,
     checks: list[AcceptanceCheck],
     progress: Callable[[str], None],
 ) -> None:
-    """Add each result to ``checks`` at once, so that it survives an interruption."""
-    ids = [gpu.id for gpu in gpus]
+    """Train on ``gpus`` in a temporary cluster: once undisturbed, and once with each fault.
+
+    Each result goes into ``checks`` at once, so that it survives an interruption.
+    ``visibility_variable``: the variable that lists the GPUs, such as CUDA_VISIBLE_DEVICES.
+    """
+    gpu_ids = [gpu.id for gpu in gpus]
     for vendor in VENDORS:  # Ray refuses two lists that differ
         os.environ.pop(vendor.visible, None)
-    os.environ[variable] = ",".join(ids)
-    size = choose_state_bytes(
+    os.environ[visibility_variable] = ",".join(gpu_ids)
+    state_bytes = choose_state_bytes(
         gpus, min(free_bytes(Path("/dev/shm")), shutil.disk_usage(tempfile.gettempdir()).free)
     )
     folder = Path(tempfile.mkdtemp(prefix="keepstep-doctor-"))
     try:
         with temporary_server(folder, "--nodes", "1", "--gpus-per-node", str(len(gpus))) as client:
             progress(
-                f"training on GPU {', '.join(ids)} in a temporary cluster; "
+                f"training on GPU {', '.join(gpu_ids)} in a temporary cluster; "
                 "all checks take a few minutes ..."
             )
-            undisturbed = run_job(client, build_job_spec("undisturbed", len(gpus), size, variable))
-            checks += judge_training(undisturbed, ids)
+            undisturbed = run_job(
+                client, build_job_spec("undisturbed", len(gpus), state_bytes, visibility_variable)
+            )
+            checks += judge_training(undisturbed, gpu_ids)
             for fault in EXPECTED:
-                if undisturbed.values("halfway"):
+                if undisturbed.values("halfway"):  # a job must get that far to meet its fault
                     progress(f"training with the fault {fault} ...")
-                    checks += judge_fault(
-                        fault,
-                        run_job(client, build_job_spec(fault, len(gpus), size, variable)),
-                        undisturbed,
-                    )
+                    spec = build_job_spec(fault, len(gpus), state_bytes, visibility_variable)
+                    checks += judge_fault(fault, run_job(client, spec), undisturbed)
                 else:
                     checks.append(
                         AcceptanceCheck(fault, "skipped", "training fails even without a fault")
@@ -128,14 +128,15 @@ def _has_passed(checks: Sequence[AcceptanceCheck]) -> bool:
 def _print_report(
     facts: Mapping[str, str], checks: Sequence[AcceptanceCheck], as_json: bool
 ) -> None:
-    clean = machine.redact_private_data
-    facts = {name: clean(text) for name, text in facts.items()}
+    """Print the facts about the machine and the checks, without private data."""
+    redact = machine.redact_private_data
+    facts = {name: redact(text) for name, text in facts.items()}
     checks = [
         replace(
             one,
-            detail=clean(one.detail),
-            remedy=one.remedy and clean(one.remedy),
-            excerpt=clean(one.excerpt),
+            detail=redact(one.detail),
+            remedy=one.remedy and redact(one.remedy),
+            excerpt=redact(one.excerpt),
         )
         for one in checks
     ]
@@ -156,10 +157,10 @@ def _print_report(
         ("CHECK", "", "FOUND"),
         ((one.name, "FAIL" if one.status == "fail" else one.status, one.detail) for one in checks),
     )
-    shown = {""}
+    printed_excerpts = {""}
     for check in checks:
         if check.remedy:
             show.print_line(f"\n{check.name}: {check.remedy}")
-        if check.excerpt not in shown:  # the checks of one job share theirs
-            shown.add(check.excerpt)
+        if check.excerpt not in printed_excerpts:  # the checks of one job share theirs
+            printed_excerpts.add(check.excerpt)
             print(textwrap.indent(check.excerpt, "    "))

@@ -15,40 +15,44 @@ from keepstep.client.errors import ClientError
 from keepstep.reasons import EventReason
 from keepstep.schemas.drills import FAULTS
 
-JOB_S = 240
+JOB_LIMIT_S = 240
 CANCEL_S = 30
 POLL_S = 0.25
-REPORTED = re.compile(r"^\[rank (\d+)\] .*doctor=(\{.*?\}).*\n?", re.MULTILINE)
+REPORT_LINE = re.compile(r"^\[rank (\d+)\] .*doctor=(\{.*?\}).*\n?", re.MULTILINE)
 
 
-def build_job_spec(fault: str, gpus: int, state_bytes: int, variable: str) -> dict[str, Any]:
-    # The undisturbed job times them.
-    copies = {} if fault in EXPECTED else {"KEEPSTEP_BACKGROUND_MB": "never"}
+def build_job_spec(
+    fault: str, gpus: int, state_bytes: int, visibility_variable: str
+) -> dict[str, Any]:
+    """Return the spec of a test job. ``fault``: a key of ``EXPECTED``, or "undisturbed"."""
+    # The undisturbed job measures how long a snapshot takes, so it never copies in the background.
+    snapshot_env = {} if fault in EXPECTED else {"KEEPSTEP_BACKGROUND_MB": "never"}
     return {
         "name": fault,
         "framework": "pytorch",
-        "command": ["python", "train.py", str(state_bytes), variable, fault],
+        "command": ["python", "train.py", str(state_bytes), visibility_variable, fault],
         "working_dir": str(Path(__file__).with_name("job")),
-        "env": {"CUBLAS_WORKSPACE_CONFIG": ":4096:8"} | copies,  # for deterministic matrix products
+        # cuBLAS needs this setting for deterministic matrix products.
+        "env": {"CUBLAS_WORKSPACE_CONFIG": ":4096:8"} | snapshot_env,
         # The job has its node to itself.
         "resources": {"gpus_per_node": gpus, "processes_per_node": gpus, "memory_gb": 0.1},
         "checkpoint": {"every_steps": None, "snapshot_every_steps": 1},
         "restart": {"max_infrastructure": 1, "max_user_errors": 0},
-        "timeouts": {"hang_s": HANG_S, "start_s": JOB_S // 2},
+        "timeouts": {"hang_s": HANG_S, "start_s": JOB_LIMIT_S // 2},
     }
 
 
 def run_job(client: Client, spec: dict[str, Any]) -> DoctorJobResult:
-    """Run the job for at most JOB_S seconds, then delete it with its checkpoint.
+    """Run the job for at most JOB_LIMIT_S seconds, then delete it with its checkpoint.
 
     A job named after a drill gets that drill.
     """
     name = spec["name"]
     ranks = spec["resources"]["processes_per_node"]
+    drill = name if name in FAULTS else None
     try:
-        outcome = _follow(
-            client, client.submit(spec)["id"], ranks, name if name in FAULTS else None
-        )
+        job_id = client.submit(spec)["id"]
+        outcome = _follow_job(client, job_id, ranks, drill)
     except ClientError as error:
         outcome = DoctorJobResult(f"a request to the server failed: {error}", [{}] * ranks)
     with suppress(ClientError):  # if the job stays, the next one says why it cannot start
@@ -58,8 +62,9 @@ def run_job(client: Client, spec: dict[str, Any]) -> DoctorJobResult:
     return outcome
 
 
-def _follow(client: Client, job_id: str, ranks: int, drill: str | None) -> DoctorJobResult:
-    deadline = time.monotonic() + JOB_S
+def _follow_job(client: Client, job_id: str, ranks: int, drill: str | None) -> DoctorJobResult:
+    """Wait for the job to end. Once all ranks are halfway, inject ``drill`` into the last one."""
+    deadline = time.monotonic() + JOB_LIMIT_S
     while (job := client.get(job_id))["state"] not in FINAL and time.monotonic() < deadline:
         if (
             drill
@@ -71,8 +76,8 @@ def _follow(client: Client, job_id: str, ranks: int, drill: str | None) -> Docto
         time.sleep(POLL_S)
     log = client.logs(job_id)
     state = job["state"]
-    how = f"ended as {state}" if state in FINAL else f"is still {state} after {JOB_S} s"
-    problem = None if state == "SUCCEEDED" else f"the job {how}: {job['message']}"
+    outcome = f"ended as {state}" if state in FINAL else f"is still {state} after {JOB_LIMIT_S} s"
+    problem = None if state == "SUCCEEDED" else f"the job {outcome}: {job['message']}"
     warnings = [
         warning["message"]
         for warning in job["warnings"]
@@ -83,13 +88,13 @@ def _follow(client: Client, job_id: str, ranks: int, drill: str | None) -> Docto
         parse_rank_reports(log, ranks),
         client.incidents(job_id),
         warnings,
-        REPORTED.sub("", log),
+        REPORT_LINE.sub("", log),
     )
 
 
 def parse_rank_reports(log: str, ranks: int) -> list[dict[str, Any]]:
     """Return the newest values that each rank has printed."""
-    found: list[dict[str, Any]] = [{} for _ in range(ranks)]
-    for rank, values in REPORTED.findall(log):
-        found[int(rank)] |= json.loads(values)
-    return found
+    reports: list[dict[str, Any]] = [{} for _ in range(ranks)]
+    for rank, values in REPORT_LINE.findall(log):
+        reports[int(rank)] |= json.loads(values)
+    return reports

@@ -34,24 +34,28 @@ SHORTEST_SECRET = 6  # hiding values such as "1" would garble the report
 
 
 def find_gpus() -> tuple[dict[str, Any], list[DetectedGpu] | None]:
-    """Return the result of ``workers.health.gpu_inventory``, and its GPUs."""
-    # They would print paths in the home folder.
+    """Ask a child process for this machine's GPUs.
+
+    Return the raw result of ``workers.health.gpu_inventory``, and the GPUs in it. These are None if
+    PyTorch is missing or supports no GPUs.
+    """
+    # Python's warnings would print paths in the home folder.
     with closing(ProbeProcess({"PYTHONWARNINGS": "ignore"})) as child:
         child.send("gpu_inventory.inventory")
         try:
-            found = child.result(INVENTORY_S)
+            inventory = child.result(INVENTORY_S)
         except (ChildCallError, ChildProcessError, TimeoutError) as error:
-            found = {
+            inventory = {
                 "versions": {},
                 "variable": "",
                 "gpus": [],
                 "error": f"the search failed: {error}",
             }
-    if found["gpus"] is None:
-        return found, None
-    names = usable_gpus(found["variable"], os.environ, len(found["gpus"])) or []
-    return found, [
-        DetectedGpu(name, **gpu) for name, gpu in zip(names, found["gpus"], strict=False)
+    if inventory["gpus"] is None:
+        return inventory, None
+    names = usable_gpus(inventory["variable"], os.environ, len(inventory["gpus"])) or []
+    return inventory, [
+        DetectedGpu(name, **gpu) for name, gpu in zip(names, inventory["gpus"], strict=False)
     ]
 
 
@@ -68,11 +72,13 @@ def cluster_has_gpus() -> bool:
 
 
 def describe_machine(versions: Mapping[str, str | None], gpus: list[DetectedGpu]) -> dict[str, str]:
+    """Return the facts about this machine that head the report, by their labels."""
     shm = shutil.disk_usage("/dev/shm")
-    locked = resource.getrlimit(resource.RLIMIT_MEMLOCK)[0]
-    secret = find_secrets(os.environ)
+    lock_limit, _hard_limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)
+    rdma_devices = sorted(path.name for path in Path("/sys/class/infiniband").glob("*"))
+    secret_names = find_secrets(os.environ)
     settings = [
-        f"{name}={'<secret>' if name in secret else value}"
+        f"{name}={'<secret>' if name in secret_names else value}"
         for name, value in sorted(os.environ.items())
         if SETTINGS.match(name)
     ]
@@ -86,11 +92,10 @@ def describe_machine(versions: Mapping[str, str | None], gpus: list[DetectedGpu]
             for gpu in gpus
         },
         "shared memory": f"{format_bytes(shm.free)} of {format_bytes(shm.total)} free",
-        "locked memory": "unlimited" if locked == resource.RLIM_INFINITY else format_bytes(locked),
-        "RDMA devices": ", ".join(
-            sorted(path.name for path in Path("/sys/class/infiniband").glob("*"))
-        )
-        or "none",
+        "locked memory": "unlimited"
+        if lock_limit == resource.RLIM_INFINITY
+        else format_bytes(lock_limit),
+        "RDMA devices": ", ".join(rdma_devices) or "none",
         "settings": " ".join(settings) or "none",
     }
 
@@ -99,17 +104,19 @@ def redact_private_data(text: str) -> str:
     """Replace secrets from the environment, long keys, home folders, and the names of the user and
     the host.
     """
-    for secret in sorted(
-        (os.environ[name] for name in find_secrets(os.environ)), key=len, reverse=True
-    ):
-        text = text.replace(secret, "<secret>") if len(secret) >= SHORTEST_SECRET else text
-    words = {
+    secrets = [os.environ[name] for name in find_secrets(os.environ)]
+    for secret in sorted(secrets, key=len, reverse=True):  # a long one may contain a short one
+        if len(secret) >= SHORTEST_SECRET:
+            text = text.replace(secret, "<secret>")
+    replacements = {
         os.path.expanduser("~").rstrip("/"): "~",
         platform.node(): "<host>",
         platform.node().partition(".")[0]: "<host>",
     }
     with suppress(KeyError, OSError):  # a container's user may have no name
-        words[getpass.getuser()] = "<user>"
-    for word in sorted(words.keys() - ANONYMOUS, key=len, reverse=True):
-        text = re.sub(rf"(?<![^\W_]){re.escape(word)}(?![^\W_])", words[word], text)
-    return re.sub(r"\b[0-9a-f]{64}\b", "<secret>", re.sub(r"/home/[^/\s]+", "~", text))
+        replacements[getpass.getuser()] = "<user>"
+    for word in sorted(replacements.keys() - ANONYMOUS, key=len, reverse=True):
+        # Match only where no letter or digit touches the word.
+        text = re.sub(rf"(?<![^\W_]){re.escape(word)}(?![^\W_])", replacements[word], text)
+    text = re.sub(r"/home/[^/\s]+", "~", text)
+    return re.sub(r"\b[0-9a-f]{64}\b", "<secret>", text)

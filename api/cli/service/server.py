@@ -31,28 +31,29 @@ from workers.system.private_files import describe_owner, is_own
 FOLDER_OF_OLD_UNITS = Path("/var/lib/keepstep/server")  # release 0.2
 
 
-def choose_state_dir(given: Path | None) -> Path:
+def choose_state_dir(state_dir_option: Path | None) -> Path:
     """Return the service's state folder.
 
     Raises SettingsError rather than start an empty installation beside one with jobs.
     """
-    named = systemd.find_state_dir(units.SERVER, given)
-    folder = state_folder(named)
+    explicit_dir = systemd.find_state_dir(units.SERVER, state_dir_option)
+    folder = state_folder(explicit_dir)
     if folder.exists() and not is_own(folder.resolve()):
         raise SettingsError(
             f"--service: runs as root, but {folder} belongs to "
             f"{describe_owner(folder.resolve())}; {_explain_takeover(folder)}"
         )
-    if named is None and not _had_server(folder):
-        of_user = Path(
+    if explicit_dir is None and not _had_server(folder):
+        sudo_user_dir = Path(
             os.path.expanduser(f"~{os.environ.get('SUDO_USER', '')}/.local/state/keepstep")
         )
-        for other in filter(_had_server, (of_user, FOLDER_OF_OLD_UNITS)):
-            raise SettingsError(
-                f"--service: would start without the jobs and history in {other}. "
-                f"To keep them, {_explain_takeover(other)}. "
-                f"To start empty, add `--state-dir {folder}`"
-            )
+        for other in (sudo_user_dir, FOLDER_OF_OLD_UNITS):
+            if _had_server(other):
+                raise SettingsError(
+                    f"--service: would start without the jobs and history in {other}. "
+                    f"To keep them, {_explain_takeover(other)}. "
+                    f"To start empty, add `--state-dir {folder}`"
+                )
     return folder
 
 
@@ -61,6 +62,7 @@ def _had_server(folder: Path) -> bool:
 
 
 def _explain_takeover(folder: Path) -> str:
+    """Return the steps that hand an existing state folder over to the service."""
     if folder == FOLDER_OF_OLD_UNITS:
         return "see 'Coming from release 0.2' in docs/how-to/several-machines.md"
     path = shlex.quote(str(folder))
@@ -90,20 +92,24 @@ def install_server_service(
             "stop it with Ctrl-C, and run this command again"
         )
     with server_record.hold_state_lock(settings.state_dir):
-        # Outside of the unit, a reboot would kill it before its jobs are saved.
+        # A reboot would kill a cluster outside the unit before its jobs are saved.
         if embedded_cluster.find_cluster(settings.state_dir):
             maintenance.save_and_end_cluster(settings, "must restart inside the service", say)
-    given = {"--storage": settings.storage, "--nodes": nodes, "--gpus-per-node": gpus_per_node}
-    options = [f"{name}={value}" for name, value in given.items() if value is not None]
+    option_values = {
+        "--storage": settings.storage,
+        "--nodes": nodes,
+        "--gpus-per-node": gpus_per_node,
+    }
+    options = [f"{name}={value}" for name, value in option_values.items() if value is not None]
     say(f"starting {units.SERVER} ...")
     unit = units.render_server(systemd.PROGRAM, options, systemd.list_mounts())
-    # Once the files have moved, the old unit would lead to outdated ones.
-    storage = load_storage(settings.state_dir)
+    # Don't roll back once the jobs' files have moved: the old unit points to outdated ones.
+    storage_before = load_storage(settings.state_dir)
     systemd.install_unit(
         units.SERVER,
         unit,
         _collect_variables(settings),
-        may_go_back=lambda: load_storage(settings.state_dir) == storage,
+        may_go_back=lambda: load_storage(settings.state_dir) == storage_before,
     )
     _link_as_default(settings.state_dir, say)
     running = read_server_record(settings.state_dir)
@@ -115,7 +121,7 @@ def install_server_service(
 
 
 def fetch_invitation(running: ServerRecord) -> Invitation:
-    """Return the line for other machines.
+    """Return the `keepstep join` command that other machines run, with a new join token.
 
     The service must not print it, because other users may read the journal.
     """

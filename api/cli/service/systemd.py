@@ -19,7 +19,7 @@ from orchestrator.errors import Unavailable
 PROGRAM = (sys.executable, "-P", "-m", "keepstep.cli.main")
 UNITS = Path("/etc/systemd/system")
 STATE_DIR = "KEEPSTEP_STATE_DIR"
-READY = "ready: "  # starts the status text of a unit
+READY_PREFIX = "ready: "  # starts the status text of a unit
 READY_S = 600.0
 POLL_S = 0.3
 JOURNAL_LINES = 10
@@ -39,8 +39,9 @@ def require_root_and_systemd() -> None:
 
 
 def list_mounts() -> list[str]:
-    """Return the units of /etc/fstab. remote-fs.target does not cover those with the
-    option nofail.
+    """Return the mount units that systemd has generated from /etc/fstab.
+
+    A service must wait for them by name: remote-fs.target omits those with the option nofail.
     """
     return sorted(unit.name for unit in Path("/run/systemd/generator").glob("*.mount"))
 
@@ -71,7 +72,7 @@ def adopt_environment(name: str, state_dir: Path) -> None:
     """
     variables = read_environment(name)
     if STATE_DIR in variables and Path(variables[STATE_DIR]).resolve() == state_dir.resolve():
-        os.environ.update(variables | dict(os.environ))
+        os.environ.update(variables | dict(os.environ))  # our own values win
 
 
 def is_running(name: str) -> bool:
@@ -100,11 +101,11 @@ def install_unit(
     ``may_go_back`` agrees, the service runs as before.
     """
     environment_file = Path(units.environment_path(name))
-    previous = read_environment(name)
+    previous_variables = read_environment(name)
     previous_unit = _read_enabled_unit(name)
-    # Or each update of a system library would interrupt the jobs.
+    # Keep needrestart from restarting us, or each update of a library would interrupt the jobs.
     if Path("/etc/needrestart").is_dir():
-        _write(
+        _write_atomically(
             Path("/etc/needrestart/conf.d/keepstep.conf"),
             "$nrconf{override_rc}{qr(^keepstep-)} = 0;\n",
             0o644,
@@ -115,11 +116,11 @@ def install_unit(
         return report
     advice = f"Fix the cause, and run this command again. Its output:\n{_read_journal(name, began)}"
     _systemctl("stop", name)
-    if not previous:  # later commands must not adopt what has failed
+    if not previous_variables:  # later commands must not adopt what has failed
         environment_file.unlink()
     elif may_go_back():
-        _write(environment_file, units.render_environment(previous), 0o600)
-        if previous_unit and _try_unit(name, previous_unit, previous) is not None:
+        _write_atomically(environment_file, units.render_environment(previous_variables), 0o600)
+        if previous_unit and _try_unit(name, previous_unit, previous_variables) is not None:
             raise Unavailable(
                 f"{name} did not start with your changes, so it runs as before. {advice}"
             )
@@ -128,6 +129,7 @@ def install_unit(
 
 
 def _read_enabled_unit(name: str) -> str | None:
+    """Return the text of the service's unit file, or None if the service is not enabled."""
     with suppress(Unavailable, FileNotFoundError):
         _systemctl("is-enabled", name)
         return (UNITS / f"{name}.service").read_text()
@@ -135,8 +137,11 @@ def _read_enabled_unit(name: str) -> str | None:
 
 
 def _try_unit(name: str, unit: str, variables: Mapping[str, str]) -> str | None:
-    _write(Path(units.environment_path(name)), units.render_environment(variables), 0o600)
-    _write(UNITS / f"{name}.service", unit, 0o644)
+    """Write, enable and start the service. Return its report once it is ready; None if it ends."""
+    _write_atomically(
+        Path(units.environment_path(name)), units.render_environment(variables), 0o600
+    )
+    _write_atomically(UNITS / f"{name}.service", unit, 0o644)
     _systemctl("enable", name)  # this also reloads the unit
     with suppress(Unavailable):  # the journal says more
         start_unit(name)
@@ -151,8 +156,8 @@ def _wait_until_ready(name: str) -> str | None:
         state = _read_unit_status(name)
         if state["ActiveState"] != "active" or state["MainPID"] != first_pid:
             return None
-        if state["StatusText"].startswith(READY):
-            return state["StatusText"].removeprefix(READY)
+        if state["StatusText"].startswith(READY_PREFIX):
+            return state["StatusText"].removeprefix(READY_PREFIX)
         time.sleep(POLL_S)
     raise Unavailable(
         f"{name} is not ready after {READY_S:.0f} s, and keeps trying; "
@@ -163,17 +168,15 @@ def _wait_until_ready(name: str) -> str | None:
 def take_notifier() -> Callable[[str], None] | None:
     """In a service, return the function that reports that it is ready; else None.
 
-    Jobs then don't inherit systemd's socket.
+    This removes NOTIFY_SOCKET from the environment, so that jobs don't inherit it.
     """
     address = os.environ.pop("NOTIFY_SOCKET", "")
 
     def notify(report: str) -> None:
-        # sd_notify(3).
+        # See sd_notify(3). A leading @ stands for a socket in the abstract namespace.
+        target = "\0" + address[1:] if address[0] == "@" else address
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-            sender.sendto(
-                f"READY=1\nSTATUS={READY}{report}".encode(),
-                "\0" + address[1:] if address[0] == "@" else address,
-            )
+            sender.sendto(f"READY=1\nSTATUS={READY_PREFIX}{report}".encode(), target)
 
     return notify if address else None
 
@@ -199,12 +202,12 @@ def _systemctl(*words: str) -> str:
     return done.stdout
 
 
-def _write(path: Path, text: str, mode: int) -> None:
+def _write_atomically(path: Path, text: str, mode: int) -> None:
     path.parent.mkdir(exist_ok=True)
-    descriptor, fresh = tempfile.mkstemp(prefix=".keepstep-", dir=path.parent)
+    descriptor, temporary_path = tempfile.mkstemp(prefix=".keepstep-", dir=path.parent)
     with open(descriptor, "w", encoding="utf-8", errors="replace") as file:
         file.write(text)
         file.flush()
         os.fchmod(descriptor, mode)
         os.fsync(descriptor)
-    Path(fresh).replace(path)
+    Path(temporary_path).replace(path)

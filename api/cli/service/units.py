@@ -13,7 +13,7 @@ STOP_MARGIN_S = 30
 # Its arguments are `keepstep down`, which refuses while the server starts.
 STOP_SCRIPT = 'test -z "$MAINPID" || until "$@"; do kill "$MAINPID" || exec "$@"; done'
 # These describe one login, and are wrong once it has ended.
-_OF_SESSION = re.compile(
+_SESSION_VARIABLES = re.compile(
     r"(SSH|SUDO|DBUS|XDG_SESSION|SYSTEMD)_.*|XDG_RUNTIME_DIR|DISPLAY|TERM|COLUMNS|LINES|PWD|OLDPWD|SHLVL|_"
     r"|INVOCATION_ID|JOURNAL_STREAM|NOTIFY_SOCKET|MAINPID"
 )
@@ -121,6 +121,7 @@ def _render(
 
 
 def _quote_command(words: Sequence[str]) -> str:
+    """Quote a command for a unit file, where % and $ would start an expansion."""
     return " ".join(
         _quote(word).replace("\n", r"\n").replace("%", "%%").replace("$", "$$") for word in words
     )
@@ -139,7 +140,7 @@ def render_environment(variables: Mapping[str, str]) -> str:
     names = [
         name
         for name in variables
-        if name.isascii() and name.isidentifier() and not _OF_SESSION.fullmatch(name)
+        if name.isascii() and name.isidentifier() and not _SESSION_VARIABLES.fullmatch(name)
     ]
     return "".join(f"{name}={_quote(variables[name])}\n" for name in sorted(names))
 

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from markupsafe import Markup
 
 MAX_BARS = 128
+MIN_LABELED_SHARE = 0.14  # a narrower part of a stacked bar gets no label
 LEAST_RANGE = 0.1  # of the median, so that noise between equal ranks stays flat
 
 
@@ -22,7 +23,7 @@ def draw_stacked_bar(uses: Iterable[tuple[str, str, str, float, float]]) -> Mark
         shapes += Markup('<rect class="b-{}" x="{:.2%}" width="{:.2%}" height="30"/>').format(
             kind, x, share
         )
-        if share >= 0.14:
+        if share >= MIN_LABELED_SHARE:
             shapes += Markup('<text class="t-{}" x="{:.2%}" dx="6" y="20">{:.1%}</text>').format(
                 kind, x, share
             )
@@ -40,31 +41,33 @@ def draw_waterfall_bar(start: float, length: float, kind: str) -> Markup:
 
 
 def draw_deviations(by_rank: Mapping[int, float], slow: int | None) -> Markup:
-    """Draw each rank's distance from the median, given as a share of it.
+    """Draw a bar for each rank's distance from the median, given as a share of the median.
 
-    With many ranks, a bar shows the slowest of several.
+    The bar of the rank ``slow`` stands out. With many ranks, a bar shows the slowest of several.
     """
+    baseline_y = 40
+    max_up_px = 38
+    max_down_px = 14
     ranks = sorted(by_rank)
-    each = math.ceil(len(by_rank) / MAX_BARS)
-    groups = [ranks[first : first + each] for first in range(0, len(ranks), each)]
-    most = max(LEAST_RANGE, *by_rank.values())
-    width = 1 / max(len(groups), 16)
-    zero = 40
+    ranks_per_bar = math.ceil(len(by_rank) / MAX_BARS)
+    groups = [ranks[first : first + ranks_per_bar] for first in range(0, len(ranks), ranks_per_bar)]
+    top_deviation = max(LEAST_RANGE, *by_rank.values())
+    slot_width = 1 / max(len(groups), 16)  # a share of the chart; a few bars stay slim
+    bars_per_label = math.ceil(len(groups) / 8)
     shapes = Markup('<line class="base" x2="{0:.2%}" y1="{1}" y2="{1}"/>').format(
-        len(groups) * width, zero
+        len(groups) * slot_width, baseline_y
     )
     for number, group in enumerate(groups):
-        up = max(-14, max(by_rank[rank] for rank in group) / most * 38)
+        x = number * slot_width
+        deviation = max(by_rank[rank] for rank in group)
+        up_px = max(-max_down_px, deviation / top_deviation * max_up_px)
+        css_class = "odd" if slow in group else "even"
+        top_y = baseline_y - max(up_px, 0)
+        height_px = max(2, abs(up_px))
         bar = Markup('<rect class="{}" x="{:.2%}" width="{:.2%}" y="{:.0f}" height="{:.0f}"/>')
-        shapes += bar.format(
-            "odd" if slow in group else "even",
-            number * width,
-            width * 0.7,
-            zero - max(up, 0),
-            max(2, abs(up)),
-        )
-        if number % math.ceil(len(groups) / 8) == 0:
-            shapes += Markup('<text x="{:.2%}" y="68">{}</text>').format(number * width, group[0])
+        shapes += bar.format(css_class, x, slot_width * 0.7, top_y, height_px)
+        if number % bars_per_label == 0:
+            shapes += Markup('<text x="{:.2%}" y="68">{}</text>').format(x, group[0])
     return _wrap_in_svg("ranks", 72, shapes)
 
 

@@ -27,7 +27,9 @@ MAX_SERIES = 12
 WIDTH = 1000
 HEIGHT = 280
 COLUMNS = 40
-FEW = 16  # up to this many points, each has a symbol and an error bar. More get a band
+# Up to this many points, each has a symbol and an error bar. More get a band.
+MAX_MARKED_POINTS = 16
+PHONE_CHARACTERS = 36  # of tick labels, which fit side by side on a phone
 # Each series has its own symbol, so color is never the only difference. The second six are hollow,
 # and their lines dashed.
 SHAPES = (
@@ -105,38 +107,39 @@ class LineChart:
     def draw(self) -> ChartDrawing | None:
         """Fit the scales and return the drawing; None if no series has a value."""
         points = [point for series in self.series for point in series.points]
-        values = [
-            value
-            for point in points
-            if _is_finite(point.y)
-            for value in (point.y, point.low, point.high)
-            if _is_finite(value)
-        ]
-        if not values:
+        y_values = []
+        for point in points:
+            if not _is_finite(point.y):
+                continue
+            for value in (point.y, point.low, point.high):
+                if value is not None and math.isfinite(value):
+                    y_values.append(value)
+        if not y_values:
             return None
-        return ChartDrawing(
-            self,
-            _fit_scale(self.x, [point.x for point in points]),
-            _fit_scale(self.y, [v for v in values if v is not None]),
-        )
+        x_values = [point.x for point in points]
+        return ChartDrawing(self, _fit_scale(self.x, x_values), _fit_scale(self.y, y_values))
 
 
 @dataclass(frozen=True)
 class ChartDrawing:
-    """Renders a chart with fitted scales as SVG."""
+    """Renders a chart as SVG, with the fitted scales ``x`` and ``y``.
+
+    In its methods, ``number`` is an index into ``chart.series``.
+    """
 
     chart: LineChart
     x: AxisScale
     y: AxisScale
 
     def plot(self) -> Markup:
+        """Return the whole plot. The first series is drawn last, so that it lies on top."""
         numbers = range(len(self.chart.series))
         parts = "".join(
             [
-                *self._grid(),
-                *map(self._series, reversed(numbers)),
-                *self._markers(),
-                *self._columns(),
+                *self._draw_grid(),
+                *map(self._draw_series, reversed(numbers)),
+                *self._draw_markers(),
+                *self._draw_columns(),
             ]
         )
         label = escape(f"{self.chart.title}. The arrow keys move through the values.")
@@ -147,52 +150,59 @@ class ChartDrawing:
 
     def key(self, number: int) -> Markup:
         """Return the sample of a series for the legend."""
-        shapes = f'<path class="lc-line" d="M-13 0h26"/>{self._symbol(number)}'
+        shapes = f'<path class="lc-line" d="M-13 0h26"/>{self._draw_symbol(number)}'
         return Markup(
-            f'<svg class="lc-key {self._style(number)}" viewBox="-14 -6 28 12" aria-hidden="true">'
-            f"{shapes}</svg>"
+            f'<svg class="lc-key {self._css_classes(number)}" viewBox="-14 -6 28 12" '
+            f'aria-hidden="true">{shapes}</svg>'
         )
 
-    def _style(self, number: int) -> str:
+    def _css_classes(self, number: int) -> str:
         if self.chart.series[number].guide:
             return "lc-guide"
-        return f"lc-c{number % len(SHAPES)}" + " lc-second" * (number >= len(SHAPES))
+        color_class = f"lc-c{number % len(SHAPES)}"
+        if number >= len(SHAPES):  # the colors repeat, with hollow symbols and dashed lines
+            return f"{color_class} lc-second"
+        return color_class
 
-    def _symbol(self, number: int) -> str:
-        return (
-            ""
-            if self.chart.series[number].guide
-            else f'<path class="lc-symbol" d="{SHAPES[number % len(SHAPES)]}"/>'
-        )
+    def _draw_symbol(self, number: int) -> str:
+        if self.chart.series[number].guide:
+            return ""
+        return f'<path class="lc-symbol" d="{SHAPES[number % len(SHAPES)]}"/>'
 
-    def _top(self, value: float | None) -> float:
+    def _y_pixel(self, value: float | None) -> float:
+        """Return how many pixels below the top of the plot ``value`` lies."""
         return round((1 - self.y.share(value or 0.0)) * HEIGHT, 1)
 
-    def _pair(self, x: float, y: float | None) -> str:
-        return f"{round(self.x.share(x) * WIDTH, 1):g} {self._top(y):g}"
+    def _path_coordinates(self, x: float, y: float | None) -> str:
+        """Return the position of a data point as "X Y", for an SVG path."""
+        return f"{round(self.x.share(x) * WIDTH, 1):g} {self._y_pixel(y):g}"
 
-    def _at(self, point: ChartPoint, inside: str) -> str:
-        return f'<svg x="{self.x.percent(point.x)}" y="{self._top(point.y):g}">{inside}</svg>'
+    def _place_at(self, point: ChartPoint, shapes: str) -> str:
+        return f'<svg x="{self.x.percent(point.x)}" y="{self._y_pixel(point.y):g}">{shapes}</svg>'
 
-    def _grid(self) -> Iterator[str]:
+    def _draw_grid(self) -> Iterator[str]:
+        """Yield the horizontal grid lines, and the ticks and labels of both axes."""
         yield '<g class="lc-grid" aria-hidden="true">'
         for tick in self.chart.y.ticks or choose_value_ticks(self.y):
-            y = self._top(tick)
+            y = self._y_pixel(tick)
             label = escape(self.chart.y.format(tick))
             yield (
                 f'<line x2="100%" y1="{y}" y2="{y}"/>'
                 f'<text x="-10" y="{y + 4}" text-anchor="end">{label}</text>'
             )
-        whole = all(point.x % 1 == 0 for series in self.chart.series for point in series.points)
+        x_is_integer = all(
+            point.x % 1 == 0 for series in self.chart.series for point in series.points
+        )
         ticks = self.chart.x.ticks or [
-            tick for tick in choose_value_ticks(self.x) if not whole or tick % 1 == 0
+            tick for tick in choose_value_ticks(self.x) if not x_is_integer or tick % 1 == 0
         ]
         labels = [self.chart.x.format(tick) for tick in ticks]
-        # Characters that fit on a phone.
-        crowded = len(labels) * (max(map(len, labels), default=0) + 1) > 36
+        longest_label = max(map(len, labels), default=0)
+        # If the labels don't fit, a phone hides every second one.
+        is_crowded = len(labels) * (longest_label + 1) > PHONE_CHARACTERS
         for number, (tick, text) in enumerate(zip(ticks, labels, strict=True)):
             x = self.x.percent(tick)
-            kind = "lc-minor" if crowded and number % 2 else "lc-major"
+            kind = "lc-minor" if is_crowded and number % 2 else "lc-major"
             yield f'<line x1="{x}" x2="{x}" y1="{HEIGHT}" y2="{HEIGHT + 5}"/>'
             yield (
                 f'<text class="{kind}" x="{x}" y="{HEIGHT + 20}" text-anchor="middle">'
@@ -200,99 +210,111 @@ class ChartDrawing:
             )
         yield f'<line class="lc-axis" x2="100%" y1="{HEIGHT}" y2="{HEIGHT}"/></g>'
 
-    def _series(self, number: int) -> str:
+    def _draw_series(self, number: int) -> str:
+        """Draw one series: its line, its symbols, and its error bars or band."""
         points = sorted(self.chart.series[number].points, key=lambda point: point.x)
-        runs = [
-            [*run] for known, run in groupby(points, lambda point: _is_finite(point.y)) if known
-        ]
-        known = [point for run in runs for point in run]
-        line = "".join(
-            "M" + "L".join(self._pair(point.x, point.y) for point in run) + "h0" for run in runs
-        )
-        if len(points) <= FEW:
+        # A point without a value leaves a gap, which cuts the line into segments.
+        segments = _split_at_gaps(points, lambda point: _is_finite(point.y))
+        visible_points = [point for segment in segments for point in segment]
+        line = "".join(self._line_path(segment) for segment in segments)
+        if len(points) <= MAX_MARKED_POINTS:
             bars = "".join(
-                f"M{self._pair(p.x, p.low)}V{self._top(p.high):g}m-5 "
-                f"0h10M{self._pair(p.x, p.low)}m-5 0h10"
-                for p in known
-                if _has_range(p)
+                self._error_bar_path(point) for point in visible_points if _has_range(point)
             )
             spread = f'<path class="lc-bars" d="{bars}"/>'
-            marked = known
+            marked_points = visible_points
         else:
             bands = "".join(
-                self._band([*part]) for run in runs for has, part in groupby(run, _has_range) if has
+                self._band_path(part)
+                for segment in segments
+                for part in _split_at_gaps(segment, _has_range)
             )
-            # Each series starts elsewhere, so that symbols do not hide each other.
-            apart = max(1, len(known) // 4)
             spread = f'<path class="lc-band" d="{bands}"/>'
-            marked = [*known[apart * (number + 1) // (MAX_SERIES + 1) :: apart], *known[-1:]]
+            # Mark about four points and the last one. Each series starts elsewhere, so that
+            # symbols do not hide each other.
+            stride = max(1, len(visible_points) // 4)
+            first = stride * (number + 1) // (MAX_SERIES + 1)
+            marked_points = [*visible_points[first::stride], *visible_points[-1:]]
         paths = (
             f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" preserveAspectRatio="none">'
             f'{spread}<path class="lc-line" d="{line}"/></svg>'
         )
-        symbols = "".join(self._at(point, self._symbol(number)) for point in marked)
-        return f'<g class="lc-series lc-n{number} {self._style(number)}">{paths}{symbols}</g>'
-
-    def _band(self, points: Sequence[ChartPoint]) -> str:
-        return (
-            "M"
-            + "L".join(
-                [
-                    *(self._pair(p.x, p.high) for p in points),
-                    *(self._pair(p.x, p.low) for p in reversed(points)),
-                ]
-            )
-            + "z"
+        symbols = "".join(
+            self._place_at(point, self._draw_symbol(number)) for point in marked_points
         )
+        return f'<g class="lc-series lc-n{number} {self._css_classes(number)}">{paths}{symbols}</g>'
 
-    def _markers(self) -> Iterator[str]:
-        for point in (
-            point
-            for series in self.chart.series
-            for point in series.points
-            if point.marker and _is_finite(point.y)
-        ):
-            share = self.x.share(point.x)
-            y = 24 if self._top(point.y) < 24 else -14
-            anchor = "start" if share < 0.2 else "end" if share > 0.8 else "middle"
-            yield self._at(
-                point,
-                (
-                    '<g class="lc-marker"><circle r="9"/>'
-                    f'<text y="{y}" text-anchor="{anchor}">{escape(point.marker)}</text></g>'
-                ),
+    def _line_path(self, points: Sequence[ChartPoint]) -> str:
+        """Return the SVG path through ``points``. With "h0", even a single point is a line."""
+        return "M" + "L".join(self._path_coordinates(point.x, point.y) for point in points) + "h0"
+
+    def _error_bar_path(self, point: ChartPoint) -> str:
+        """Return the SVG path of a vertical bar from ``low`` to ``high``, with caps."""
+        bottom = self._path_coordinates(point.x, point.low)
+        cap = "m-5 0h10"
+        return f"M{bottom}V{self._y_pixel(point.high):g}{cap}M{bottom}{cap}"
+
+    def _band_path(self, points: Sequence[ChartPoint]) -> str:
+        """Return the closed SVG path around the area between ``low`` and ``high``."""
+        upper_edge = [self._path_coordinates(point.x, point.high) for point in points]
+        lower_edge = [self._path_coordinates(point.x, point.low) for point in reversed(points)]
+        return "M" + "L".join(upper_edge + lower_edge) + "z"
+
+    def _draw_markers(self) -> Iterator[str]:
+        """Yield a ring with a label for each point that has a ``marker``."""
+        points = [point for series in self.chart.series for point in series.points]
+        for point in points:
+            if not point.marker or not _is_finite(point.y):
+                continue
+            # Keep the label inside the plot: below a point at the top, and away from the sides.
+            label_y = 24 if self._y_pixel(point.y) < 24 else -14
+            x_share = self.x.share(point.x)
+            if x_share < 0.2:
+                anchor = "start"
+            elif x_share > 0.8:
+                anchor = "end"
+            else:
+                anchor = "middle"
+            shapes = (
+                '<g class="lc-marker"><circle r="9"/>'
+                f'<text y="{label_y}" text-anchor="{anchor}">{escape(point.marker)}</text></g>'
             )
+            yield self._place_at(point, shapes)
 
-    def _columns(self) -> Iterator[str]:
-        """Cut the plot into columns around values of x that the series have."""
-        xs = sorted({point.x for series in self.chart.series for point in series.points})
-        if len(xs) > COLUMNS:
-            slots = groupby(xs, lambda x: round(self.x.share(x) * COLUMNS))
-            xs = [
-                min(inside, key=lambda x: abs(self.x.share(x) * COLUMNS - slot))
-                for slot, inside in slots
-            ]
-        edges = [
-            0.0,
-            *((self.x.share(left) + self.x.share(right)) / 2 for left, right in pairwise(xs)),
-            1.0,
+    def _choose_column_xs(self) -> list[float]:
+        """Return the x value that each column stands for. Each is that of a real point."""
+        all_xs = sorted({point.x for series in self.chart.series for point in series.points})
+        if len(all_xs) <= COLUMNS:
+            return all_xs
+        # There are too many, so keep the one nearest to each of the evenly spaced slots.
+        slots = groupby(all_xs, lambda x: round(self.x.share(x) * COLUMNS))
+        return [
+            min(xs_in_slot, key=lambda x: abs(self.x.share(x) * COLUMNS - slot))
+            for slot, xs_in_slot in slots
         ]
-        group = zlib.crc32(
-            repr((self.chart.title, [series.name for series in self.chart.series])).encode()
-        )
-        shares = [
+
+    def _draw_columns(self) -> Iterator[str]:
+        """Cut the plot into invisible columns, which show their values on hover or focus."""
+        column_xs = self._choose_column_xs()
+        midpoints = [
+            (self.x.share(left) + self.x.share(right)) / 2 for left, right in pairwise(column_xs)
+        ]
+        edges = [0.0, *midpoints, 1.0]
+        # Each chart of a page needs its own name for its radio buttons.
+        identity = (self.chart.title, [series.name for series in self.chart.series])
+        radio_group = zlib.crc32(repr(identity).encode())
+        placed_points_by_series = [
             [(self.x.share(point.x), point) for point in series.points]
             for series in self.chart.series
         ]
-        for x, (left, right) in zip(xs, pairwise(edges), strict=True):
-            inside = ([point for share, point in each if left <= share <= right] for each in shares)
-            nearest = {
-                number: min(points, key=lambda point: abs(point.x - x))
-                for number, points in enumerate(inside)
-                if points
-            }
-            label, readout = self._readout(x, nearest)
-            button = f'<input type="radio" name="chart-{group}" aria-label="{escape(label)}">'
+        for x, (left, right) in zip(column_xs, pairwise(edges), strict=True):
+            nearest_by_series = {}
+            for number, placed_points in enumerate(placed_points_by_series):
+                in_column = [point for share, point in placed_points if left <= share <= right]
+                if in_column:
+                    nearest_by_series[number] = min(in_column, key=lambda point: abs(point.x - x))
+            label, readout = self._draw_readout(x, nearest_by_series)
+            button = f'<input type="radio" name="chart-{radio_group}" aria-label="{escape(label)}">'
             area = (
                 f'<foreignObject x="{left:.2%}" width="{right - left:.2%}" height="{HEIGHT}">'
                 f"{button}</foreignObject>"
@@ -302,50 +324,72 @@ class ChartDrawing:
                 f'<g class="lc-readout" aria-hidden="true">{readout}</g></g>'
             )
 
-    def _readout(self, x: float, nearest: dict[int, ChartPoint]) -> tuple[str, str]:
-        """Return the values of one column as text, and as a box beside a vertical line.
+    def _draw_readout(self, x: float, nearest_by_series: dict[int, ChartPoint]) -> tuple[str, str]:
+        """Return the values of one column twice: as text for screen readers, and as SVG.
 
-        Each value is that of a real point.
+        ``nearest_by_series``: by the number of a series, its point that is nearest to ``x``.
         """
-        exact = all(point.x == x for point in nearest.values())
-        heading = f"{self.chart.x.label}: {'' if exact else 'about '}{self.chart.x.format(x)}"
-        texts = [heading]
+
+        def position_from_top(number: int) -> float:
+            y = nearest_by_series[number].y
+            return self._y_pixel(y) if _is_finite(y) else math.inf
+
+        is_exact = all(point.x == x for point in nearest_by_series.values())
+        heading = f"{self.chart.x.label}: {'' if is_exact else 'about '}{self.chart.x.format(x)}"
+        sentences = [heading]
         rows = ""
         dots = ""
-        for number, point in sorted(
-            nearest.items(),
-            key=lambda item: self._top(item[1].y) if _is_finite(item[1].y) else math.inf,
-        ):
+        for number in sorted(nearest_by_series, key=position_from_top):
+            point = nearest_by_series[number]
             name = self.chart.series[number].name
-            show = self.chart.y.format
-            value = show(point.y) if point.y is not None and _is_finite(point.y) else "no value"
-            spread = (
-                f"{show(point.low or 0.0)} to {show(point.high or 0.0)}"
-                if _has_range(point) and point.low != point.high
-                else ""
-            )
-            note = ", ".join(filter(None, (spread, point.marker)))
-            texts.append(f"{name}: {value}" + f" ({note})" * bool(note))
+            value, note = self._describe_point(point)
+            sentences.append(f"{name}: {value} ({note})" if note else f"{name}: {value}")
             rows += (
                 f"{self.key(number)}<span>{escape(name)}</span>"
                 f"<b>{escape(value)}</b><small>{escape(note)}</small>"
             )
             if _is_finite(point.y):
-                dots += self._at(point, f'<circle class="{self._style(number)}" r="3"/>')
+                dots += self._place_at(
+                    point, f'<circle class="{self._css_classes(number)}" r="3"/>'
+                )
         share = self.x.share(x)
-        side, start, width = (
-            ("lc-after", share, 1 - share) if share < 0.5 else ("lc-before", 0.0, share)
-        )
-        box = f'<div class="lc-box {side}"><strong>{escape(heading)}</strong>{rows}</div>'
         line = f'<line x1="{share:.2%}" x2="{share:.2%}" y2="{HEIGHT}"/>'
-        return (
-            ". ".join(texts),
-            (
-                f"{line}{dots}"
-                f'<foreignObject x="{start:.2%}" width="{width:.2%}" height="{HEIGHT}">'
-                f"{box}</foreignObject>"
-            ),
-        )
+        box = _draw_box_beside(share, f"<strong>{escape(heading)}</strong>{rows}")
+        return ". ".join(sentences), f"{line}{dots}{box}"
+
+    def _describe_point(self, point: ChartPoint) -> tuple[str, str]:
+        """Return the point's value as text, and a note with its range and its marker."""
+        format_y = self.chart.y.format
+        value = format_y(point.y) if point.y is not None and _is_finite(point.y) else "no value"
+        notes = []
+        if _has_range(point) and point.low != point.high:
+            notes.append(f"{format_y(point.low or 0.0)} to {format_y(point.high or 0.0)}")
+        if point.marker:
+            notes.append(point.marker)
+        return value, ", ".join(notes)
+
+
+def _draw_box_beside(x_share: float, content: str) -> str:
+    """Draw a box of HTML beside the position ``x_share``, on the side that has more space."""
+    if x_share < 0.5:
+        side = "lc-after"
+        start = x_share
+        width = 1 - x_share
+    else:
+        side = "lc-before"
+        start = 0.0
+        width = x_share
+    return (
+        f'<foreignObject x="{start:.2%}" width="{width:.2%}" height="{HEIGHT}">'
+        f'<div class="lc-box {side}">{content}</div></foreignObject>'
+    )
+
+
+def _split_at_gaps(
+    points: Sequence[ChartPoint], is_kept: Callable[[ChartPoint], bool]
+) -> list[list[ChartPoint]]:
+    """Return the runs of consecutive points that satisfy ``is_kept``."""
+    return [list(run) for kept, run in groupby(points, is_kept) if kept]
 
 
 def _is_finite(value: float | None) -> bool:
@@ -357,9 +401,11 @@ def _has_range(point: ChartPoint) -> bool:
 
 
 def _fit_scale(axis: ChartAxis, values: Sequence[float]) -> AxisScale:
-    scale = fit_value_scale([*values, *axis.ticks, *[0.0] * axis.from_zero])
-    return (
-        scale
-        if axis.log is None
-        else AxisScale(scale.low, scale.high, log=axis.log and scale.low > 0)
-    )
+    """Return a scale that covers ``values`` and the axis's ticks."""
+    covered = [*values, *axis.ticks]
+    if axis.from_zero:
+        covered.append(0.0)
+    scale = fit_value_scale(covered)
+    if axis.log is None:  # the values decide whether it is logarithmic
+        return scale
+    return AxisScale(scale.low, scale.high, log=axis.log and scale.low > 0)

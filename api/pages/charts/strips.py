@@ -29,7 +29,9 @@ class CapacitySummary:
 
 def draw_progress_bar(step: int, goal: int, incidents: Iterable[int]) -> Markup:
     """Draw a job's progress, with a cut at the step of each incident."""
-    cuts = "".join(f"M{x} 0v12" for x in sorted({min(50 * at // goal, 50) * 2 for at in incidents}))
+    # Round each position down to an even percentage, so that close incidents share a cut.
+    cut_percents = {min(50 * incident_step // goal, 50) * 2 for incident_step in incidents}
+    cuts = "".join(f"M{x} 0v12" for x in sorted(cut_percents))
     return Markup(
         '<svg class="rail" height="12" viewBox="0 0 100 12" preserveAspectRatio="none" '
         'aria-hidden="true">'
@@ -43,32 +45,31 @@ def draw_capacity_strip(capacity: CapacitySummary) -> Markup:
 
     A large cluster gets one bar for each kind of use.
     """
-    size = capacity.total.total()
-    if size > MAX_BARS:
+    device_count = capacity.total.total()
+    # Each slot is (use, width). The widths and ``gap`` have the same unit as ``total_width``.
+    if device_count > MAX_BARS:
         slots = [
-            (use, max(capacity.total[use] / size, MIN_SHARE)) for use in USES if capacity.total[use]
+            (use, max(capacity.total[use] / device_count, MIN_SHARE))
+            for use in USES
+            if capacity.total[use]
         ]
-        whole = sum(width for _, width in slots)
+        total_width = sum(width for _, width in slots)
         gap = MIN_SHARE / 3
     else:
-        slots = [
-            (use, 1.0)
-            for node in capacity.nodes.values()
-            for use, count in (*node.items(), ("", 1))
-            for _ in range(count)
-        ]
-        whole = max(len(slots) - 1, MIN_SLOTS)
+        slots = []
+        for node in capacity.nodes.values():
+            for use, count in node.items():
+                slots += [(use, 1.0)] * count
+            slots.append(("", 1.0))  # an empty slot separates the nodes
+        total_width = max(len(slots) - 1, MIN_SLOTS)
         gap = 0.26
     bars = []
     x = 0.0
     for use, width in slots:
         if use:
             bar = Markup('<rect class="{}" x="{:.2%}" width="{:.2%}" y="{}" height="{}"/>')
-            bars.append(
-                bar.format(
-                    use, x / whole, (width - gap) / whole, *((12, 4) if use == "none" else (2, 24))
-                )
-            )
+            y, height = (12, 4) if use == "none" else (2, 24)  # lost capacity is a thin dash
+            bars.append(bar.format(use, x / total_width, (width - gap) / total_width, y, height))
         x += width
     return Markup('<svg class="barcode" height="28" aria-hidden="true">{}</svg>').format(
         Markup().join(bars)

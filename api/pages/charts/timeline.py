@@ -24,9 +24,9 @@ CURVE_Y = 112
 CURVE_HEIGHT = 150
 WIDTH = 1000  # of the layers that stretch
 MARK_SLOTS = 40
-# The share of the width that a bar needs for its label on a phone.
-NAMED = 0.24
-NUMBERED = 0.08
+# The share of the width that an attempt's bar needs on a phone for "Attempt 3", and for just "3".
+FULL_LABEL_SHARE = 0.24
+NUMBER_LABEL_SHARE = 0.08
 SHAPES = {
     "restart": "M-5.5 0h11l-5.5 9z",
     "move": "M-5 0h10v9h-10z",
@@ -58,35 +58,35 @@ class IncidentMarker(NamedTuple):
 
 @dataclass(frozen=True)
 class JobTimeline:
+    """Everything that a job's timeline shows. A span is (start, end) in Unix seconds."""
+
     axis: AxisScale
-    attempts: dict[int, TimelineSpan]
+    attempts: dict[int, TimelineSpan]  # by their numbers
     waits: Sequence[TimelineSpan] = ()
     starts: Sequence[TimelineSpan] = ()
     recoveries: Sequence[TimelineSpan] = ()
-    saves: Sequence[float] = ()
-    damaged: Sequence[float] = ()
+    saves: Sequence[float] = ()  # the times of checkpoints
+    damaged: Sequence[float] = ()  # the times of damaged checkpoints
     marks: Sequence[IncidentMarker] = ()
     points: Sequence[TimelinePoint] = ()
 
 
 def draw_timeline(run: JobTimeline) -> Markup:
+    """Draw the attempts as a bar, with incidents above it, and checkpoints and the curve below."""
     axis = run.axis
     height = CURVE_Y + CURVE_HEIGHT + 8 if run.points else SAVES_Y + 10
+    attempt_starts = [start for start, _ in run.attempts.values()]
+    nonfinite_times = [point.at for point in run.points if point.mean is None]
+    # Each layer is an SVG path, by its CSS class.
     layers = {
         "start": _draw_boxes(axis, run.starts, BAR_Y, height - BAR_Y),
         "again": _draw_boxes(axis, run.recoveries, BAR_Y, height - BAR_Y),
         "queue": _draw_boxes(axis, run.waits, BAR_Y, BAR_HEIGHT),
         "bar": _draw_boxes(axis, run.attempts.values(), BAR_Y, BAR_HEIGHT),
-        "seam": _draw_strokes(
-            axis, [start for start, _ in run.attempts.values()][1:], BAR_Y, BAR_HEIGHT, apart=10
-        ),
-        "saved": _draw_strokes(axis, run.saves, SAVES_Y, 7, apart=5),
+        "seam": _draw_strokes(axis, attempt_starts[1:], BAR_Y, BAR_HEIGHT, apart=10),
+        "saved": _draw_strokes(axis, run.saves, SAVES_Y, height=7, apart=5),
         "nonfinite": _draw_strokes(
-            axis,
-            [point.at for point in run.points if point.mean is None],
-            CURVE_Y + CURVE_HEIGHT,
-            8,
-            apart=1,
+            axis, nonfinite_times, CURVE_Y + CURVE_HEIGHT, height=8, apart=1
         ),
     }
     crosses = [
@@ -108,6 +108,7 @@ def draw_timeline(run: JobTimeline) -> Markup:
 
 
 def _draw_layers(layers: dict[str, str], height: int) -> str:
+    """Wrap SVG paths, given by their CSS classes, in a box that stretches to the page's width."""
     paths = "".join(f'<path class="{kind}" d="{path}"/>' for kind, path in layers.items() if path)
     return (
         f'<svg class="stretched" viewBox="0 0 {WIDTH} {height}" preserveAspectRatio="none" '
@@ -115,23 +116,28 @@ def _draw_layers(layers: dict[str, str], height: int) -> str:
     )
 
 
-def _draw_at(axis: AxisScale, at: float, y: float, inside: str) -> str:
-    return f'<svg x="{axis.percent(at)}" y="{y:.0f}" overflow="visible">{inside}</svg>'
+def _draw_at(axis: AxisScale, at: float, y: float, shapes: str) -> str:
+    return f'<svg x="{axis.percent(at)}" y="{y:.0f}" overflow="visible">{shapes}</svg>'
 
 
 def _draw_boxes(axis: AxisScale, spans: Iterable[TimelineSpan], y: int, height: int) -> str:
-    covered = {
-        x
-        for start, end in spans
-        for x in range(round(axis.share(start) * WIDTH), round(axis.share(end) * WIDTH))
-    }
-    runs = ([*xs] for inside, xs in groupby(range(WIDTH), covered.__contains__) if inside)
-    return "".join(f"M{xs[0]} {y}h{len(xs)}v{height}H{xs[0]}z" for xs in runs)
+    """Return an SVG path with a box for each span. Spans that touch share a box."""
+    covered_xs: set[int] = set()
+    for start, end in spans:
+        covered_xs.update(range(round(axis.share(start) * WIDTH), round(axis.share(end) * WIDTH)))
+    path = ""
+    for is_covered, consecutive_xs in groupby(range(WIDTH), lambda x: x in covered_xs):
+        if is_covered:
+            xs = list(consecutive_xs)
+            path += f"M{xs[0]} {y}h{len(xs)}v{height}H{xs[0]}z"
+    return path
 
 
 def _draw_strokes(axis: AxisScale, times: Iterable[float], y: int, height: int, apart: int) -> str:
-    slots = {x // apart: x for x in (round(axis.share(at) * WIDTH) for at in times)}
-    return "".join(f"M{x} {y}v{height}" for x in slots.values())
+    """Return an SVG path with a vertical stroke at each time, at most one per ``apart`` units."""
+    xs = (round(axis.share(at) * WIDTH) for at in times)
+    x_by_slot = {x // apart: x for x in xs}
+    return "".join(f"M{x} {y}v{height}" for x in x_by_slot.values())
 
 
 def _draw_time_grid(axis: AxisScale, height: int) -> Iterator[str]:
@@ -139,32 +145,40 @@ def _draw_time_grid(axis: AxisScale, height: int) -> Iterator[str]:
     for number, (at, label) in enumerate(choose_time_ticks(axis)):
         x = axis.percent(at)
         kind = "minor" if number % 2 else "major"
-        anchor = "start" if axis.share(at) < 0.06 else "end" if axis.share(at) > 0.94 else "middle"
+        # A centered label would stick out at the edges.
+        if axis.share(at) < 0.06:
+            anchor = "start"
+        elif axis.share(at) > 0.94:
+            anchor = "end"
+        else:
+            anchor = "middle"
         yield f'<line class="{kind}" x1="{x}" x2="{x}" y1="18" y2="{height}"/>'
         yield f'<text class="{kind}" x="{x}" y="11" text-anchor="{anchor}">{label}</text>'
     yield "</g>"
 
 
 def _draw_bar_labels(run: JobTimeline) -> Iterator[str]:
+    """Label each attempt's bar with as much of "Attempt N" as fits."""
     for number, (start, end) in run.attempts.items():
         width = run.axis.share(end) - run.axis.share(start)
-        if width >= NUMBERED:
-            word = (
-                "Attempt "
-                if width >= NAMED
-                else '<tspan class="wide">Attempt </tspan>'
-                if width >= NAMED / 2
-                else ""
-            )
-            yield (
-                f'<text class="on-bar" x="{run.axis.percent(start)}" dx="6" y="{BAR_Y + 21}">'
-                f"{word}{number}</text>"
-            )
+        if width < NUMBER_LABEL_SHARE:
+            continue
+        if width >= FULL_LABEL_SHARE:
+            word = "Attempt "
+        elif width >= FULL_LABEL_SHARE / 2:
+            word = '<tspan class="wide">Attempt </tspan>'  # only wide screens show it
+        else:
+            word = ""
+        yield (
+            f'<text class="on-bar" x="{run.axis.percent(start)}" dx="6" y="{BAR_Y + 21}">'
+            f"{word}{number}</text>"
+        )
 
 
 def _draw_curve(run: JobTimeline, height: int) -> Iterator[str]:
-    """Draw the means as a line that breaks at NaN, and behind it the range of each point, so that
-    no spike is averaged away.
+    """Draw the metric's means as a line that breaks at NaN.
+
+    Behind it, a vertical stroke shows each point's range, so that no spike is averaged away.
     """
     values = [
         value
@@ -176,27 +190,28 @@ def _draw_curve(run: JobTimeline, height: int) -> Iterator[str]:
         return
     scale = fit_value_scale(values)
 
-    def y(value: float) -> float:
+    def y_pixel(value: float) -> float:
         return round(CURVE_Y + (1 - scale.share(value)) * CURVE_HEIGHT, 1)
 
     line = ""
     ranges = ""
-    joined = False
+    previous_has_mean = False
     for point in run.points:
         x = round(run.axis.share(point.at) * WIDTH, 1)
         if point.mean is not None:
-            line += f"L{x:g} {y(point.mean):g}" if joined else f"M{x:g} {y(point.mean):g}h0"
-        if (
-            point.low is not None
-            and point.high is not None
-            and (point.mean is None or y(point.low) - y(point.high) > 2)
-        ):
-            ranges += f"M{x:.0f} {y(point.low):.0f}V{y(point.high):.0f}"
-        joined = point.mean is not None
+            position = f"{x:g} {y_pixel(point.mean):g}"
+            line += f"L{position}" if previous_has_mean else f"M{position}h0"
+        if point.low is not None and point.high is not None:
+            is_hidden_by_line = (
+                point.mean is not None and y_pixel(point.low) - y_pixel(point.high) <= 2
+            )
+            if not is_hidden_by_line:
+                ranges += f"M{x:.0f} {y_pixel(point.low):.0f}V{y_pixel(point.high):.0f}"
+        previous_has_mean = point.mean is not None
     ticks = choose_value_ticks(scale)
     yield _draw_layers(
         {
-            "base": "".join(f"M0 {y(tick)}H{WIDTH}" for tick in ticks),
+            "base": "".join(f"M0 {y_pixel(tick)}H{WIDTH}" for tick in ticks),
             "range": ranges,
             "curve": line,
         },
@@ -204,27 +219,30 @@ def _draw_curve(run: JobTimeline, height: int) -> Iterator[str]:
     )
     last = run.points[-1]
     if last.mean is not None:
-        yield _draw_at(run.axis, last.at, y(last.mean), '<circle class="now" r="3.5"/>')
-    yield from (f'<text class="value" y="{y(tick) - 4:.0f}">{tick:,.7g}</text>' for tick in ticks)
+        yield _draw_at(run.axis, last.at, y_pixel(last.mean), '<circle class="now" r="3.5"/>')
+    yield from (
+        f'<text class="value" y="{y_pixel(tick) - 4:.0f}">{tick:,.7g}</text>' for tick in ticks
+    )
 
 
 def _draw_markers(run: JobTimeline) -> Iterator[str]:
+    """Draw a link for each incident. If there are many, neighbors share one."""
+    is_crowded = len(run.marks) > MARK_SLOTS
     slots = defaultdict[int, list[IncidentMarker]](list)
-    for mark in run.marks:
-        slots[
-            int(run.axis.share(mark.at) * MARK_SLOTS) if len(run.marks) > MARK_SLOTS else len(slots)
-        ].append(mark)
+    for number, mark in enumerate(run.marks):
+        slot = int(run.axis.share(mark.at) * MARK_SLOTS) if is_crowded else number
+        slots[slot].append(mark)
     for marks in slots.values():
         mark = max(marks, key=lambda mark: mark.weight)
-        text = escape(
-            mark.text + (f" {len(marks) - 1:,} more around this time." if marks[1:] else "")
-        )
+        text = mark.text
+        if len(marks) > 1:
+            text += f" {len(marks) - 1:,} more around this time."
         href = escape(mark.href)
         shape = (
             '<path class="hit" d="M-9-6h18v56H-9z"/><path class="bite" d="M-4 17h8l-4 7z"/>'
             f'<path d="{SHAPES[mark.shape]}"/>'
         )
         yield (
-            f'<a class="mark is-{mark.shape}" href="{href}"><title>{text}</title>'
+            f'<a class="mark is-{mark.shape}" href="{href}"><title>{escape(text)}</title>'
             f"{_draw_at(run.axis, mark.at, 28, shape)}</a>"
         )

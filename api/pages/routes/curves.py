@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated, Literal
 
 from fastapi import APIRouter, Query, Request, Response
@@ -21,9 +21,8 @@ from orchestrator.core.model.entities import Job
 from orchestrator.errors import Unavailable
 from orchestrator.use_cases import UseCases
 
-# Of each curve; other jobs to choose from.
-POINTS = 200
-OFFERED = 20
+POINTS = 200  # of each curve
+MAX_OFFERED_JOBS = 20  # other jobs to choose from
 WAIT_S = 10.0  # for storage
 router = APIRouter(route_class=threads.PooledRoute)
 _THREADS = threads.RequestPool("curves-page", 2)
@@ -38,31 +37,37 @@ async def curves_page(
     x: Literal["step", "time"] = "step",
     q: JobSearchParam = "",
 ) -> Response:
-    refs = dict.fromkeys(job or ())
-    if len(refs) > MAX_SERIES:
+    """Show one metric of the jobs that ``job`` names, and offer more jobs that match ``q``."""
+    job_refs = dict.fromkeys(job or ())
+    if len(job_refs) > MAX_SERIES:
         message = (
-            f"a chart shows at most {MAX_SERIES} jobs, and you chose {len(refs)}; "
+            f"a chart shows at most {MAX_SERIES} jobs, and you chose {len(job_refs)}; "
             "go back and choose fewer"
         )
         raise validation_error([FieldProblem(field="job", message=message)])
-    jobs = await _THREADS.run(lambda: {found.id: found for found in map(here.service.job, refs)})
-    name, curves = await read_curves(here, [*jobs.values()], metric)
+    jobs = await _THREADS.run(
+        lambda: {found.id: found for found in map(here.service.job, job_refs)}
+    )
+    shown_metric, curves = await read_curves(here, [*jobs.values()], metric)
 
     def render() -> Response:
-        listed, _ = here.queries.jobs(None, {}, threads.PAGE, None, q.strip())
-        menu = TimelineCurve(
-            name, sorted({name, *(each for curve in curves for each in curve.names)} - {""})
-        ).menu
+        matching_jobs, _ = here.queries.jobs(None, {}, threads.PAGE, None, q.strip())
+        addable_jobs = [other for other in matching_jobs if other.attempt and other.id not in jobs]
+        metric_names = {shown_metric}
+        for curve in curves:
+            metric_names.update(curve.names)
+        metric_names.discard("")
+        menu = TimelineCurve(shown_metric, sorted(metric_names)).menu
         return render_page(
             request,
             "curves.html",
             curves=curves,
-            chart=build_comparison_chart(curves, name, x == "time"),
-            metric=name,
+            chart=build_comparison_chart(curves, shown_metric, x == "time"),
+            metric=shown_metric,
             menu=menu,
             x=x,
             q=q,
-            others=[each for each in listed if each.attempt and each.id not in jobs][:OFFERED],
+            others=addable_jobs[:MAX_OFFERED_JOBS],
             most=MAX_SERIES,
             max_bands=MAX_BANDS,
         )
@@ -71,29 +76,32 @@ async def curves_page(
 
 
 async def read_curves(
-    here: UseCases, jobs: Sequence[Job], metric: str = ""
+    use_cases: UseCases, jobs: Sequence[Job], metric: str = ""
 ) -> tuple[str, list[JobCurve]]:
-    """Read ``metric``, by default the one that looks most like the loss, and return its name.
+    """Read one metric of each job. Return the metric's name, and the curves.
 
-    A failing storage costs only its jobs.
+    The default is the metric that looks most like the loss. If a job's storage fails, only its
+    curve has a ``problem``.
     """
 
-    async def read(curve: JobCurve, name: str | None) -> JobCurve:
-        def call() -> JobCurve:
-            history = here.metrics_of(curve.job)
-            if name is None:
-                return curve._replace(names=history.names())
-            return curve._replace(points=history.curves([name], points=POINTS).get(name, []))
+    def add_names(curve: JobCurve) -> JobCurve:
+        return curve._replace(names=use_cases.metrics_of(curve.job).names())
 
-        if name is not None and name not in curve.names:
-            return curve
+    def add_points(curve: JobCurve) -> JobCurve:
+        points_by_name = use_cases.metrics_of(curve.job).curves([metric], points=POINTS)
+        return curve._replace(points=points_by_name.get(metric, []))
+
+    async def read_in_pool(read: Callable[[JobCurve], JobCurve], curve: JobCurve) -> JobCurve:
         try:
-            return await threads.get_metrics_pool(curve.job.spec.checkpoint.storage).within(
-                WAIT_S, call
-            )
+            pool = threads.get_metrics_pool(curve.job.spec.checkpoint.storage)
+            return await pool.within(WAIT_S, lambda: read(curve))
         except Unavailable as error:
             return curve._replace(problem=str(error))
 
-    named = await asyncio.gather(*(read(JobCurve(job), None) for job in jobs))
-    metric = metric or choose_main_metric({name for curve in named for name in curve.names}) or ""
-    return metric, await asyncio.gather(*(read(curve, metric) for curve in named))
+    async def read_points(curve: JobCurve) -> JobCurve:
+        return await read_in_pool(add_points, curve) if metric in curve.names else curve
+
+    curves = await asyncio.gather(*(read_in_pool(add_names, JobCurve(job)) for job in jobs))
+    if not metric:
+        metric = choose_main_metric({name for curve in curves for name in curve.names}) or ""
+    return metric, await asyncio.gather(*(read_points(curve) for curve in curves))

@@ -25,10 +25,16 @@ def feed_page(
     request: Request, here: ServerContext, show: FeedFilter = "notable", cursor: CursorParam = None
 ) -> Response:
     now = here.clock.now()
-    topics = None if show == "all" else [*FeedTopic] if show == "notable" else [FeedTopic(show)]
-    items, following = here.queries.feed.page(topics, threads.PAGE, cursor)
-    is_buried = following is not None and cursor is None and show == "notable"
-    overview = _build_overview(here, now - 30 * DAY) if is_buried else []
+    if show == "all":
+        topics = None
+    elif show == "notable":
+        topics = [*FeedTopic]
+    else:
+        topics = [FeedTopic(show)]
+    items, next_cursor = here.queries.feed.page(topics, threads.PAGE, cursor)
+    # If the default view has several pages, older trouble could hide on a later one.
+    needs_overview = next_cursor is not None and cursor is None and show == "notable"
+    overview = _build_overview(here, now - 30 * DAY) if needs_overview else []
     return render_page(
         request,
         "feed.html",
@@ -37,28 +43,31 @@ def feed_page(
         filters=feed.FILTERS,
         show=show,
         cursor=cursor,
-        following=following,
+        following=next_cursor,
         overview=[feed.build_feed_row(item, now) for item in overview],
     )
 
 
-def _build_overview(here: UseCases, since: float) -> list[FeedItem]:
-    nodes = {view.record.name: view.advice for view in here.nodes.stored()}
+def _build_overview(use_cases: UseCases, since: float) -> list[FeedItem]:
+    """Return the trouble of jobs and nodes since the Unix time ``since``, ranked for the reader."""
+    advice_by_node = {view.record.name: view.advice for view in use_cases.nodes.stored()}
     in_service = [
         name
-        for name, advice in nodes.items()
+        for name, advice in advice_by_node.items()
         if advice.status in (NodeStatus.HEALTHY, NodeStatus.WARNING)
     ]
-    items = here.queries.feed.list_trouble(since, in_service) + feed.sum_up_warnings(nodes)
-    jobs = here.queries.jobs_by_id(
+    items = use_cases.queries.feed.list_trouble(since, in_service) + feed.sum_up_warnings(
+        advice_by_node
+    )
+    jobs = use_cases.queries.jobs_by_id(
         {item.job_id for item in items if item.job_id and item.reason in feed.DECIDED_BY_JOB}
     )
-    warnings = here.queries.warnings(jobs)
+    warnings = use_cases.queries.warnings(jobs)
 
-    def mark_over(item: FeedItem) -> FeedItem:
+    def mark_if_overcome(item: FeedItem) -> FeedItem:
         job = jobs.get(item.job_id or "")
-        return (
-            replace(item, is_over=feed.has_overcome(job, item, warnings[job.id])) if job else item
-        )
+        if not job:
+            return item
+        return replace(item, is_over=feed.has_overcome(job, item, warnings[job.id]))
 
-    return rank_overview([mark_over(item) for item in items])
+    return rank_overview([mark_if_overcome(item) for item in items])

@@ -15,7 +15,6 @@ from api.http import threads
 from api.http.pagination import paginate
 from api.pages import rendering, reports
 from api.pages.charts import bars, strips
-from api.pages.charts.axes import AxisScale
 from api.pages.charts.timeline import SHAPES, TimelinePoint, draw_timeline
 from api.pages.views import performance
 from api.pages.views.gpu_chart import build_gpu_chart
@@ -23,6 +22,7 @@ from api.pages.views.headline import build_headline
 from api.pages.views.incidents import IncidentView, find_longest_recovery, find_most_blamed_node
 from api.pages.views.timeline import (
     TimelineCurve,
+    TimeRange,
     build_timeline,
     choose_main_metric,
     list_time_ranges,
@@ -47,18 +47,19 @@ from orchestrator.use_cases import UseCases
 from workers.contract.messages import Incident
 
 # Rows on the job's page, and on the page of a list.
-FEW = 5
-PAGE = 50
-MEMBERS = 100  # on the page of a set
-# On the timeline.
-POINTS = 400
-CHECKPOINTS = 200
-# For storage; a poll adds the curve that was too slow for the first paint.
+OVERVIEW_ROWS = 5
+LIST_ROWS = 50
+MAX_MEMBERS = 100  # on the page of a sweep or a study
+TIMELINE_POINTS = 400
+TIMELINE_CHECKPOINTS = 200
+# How long to wait for storage. If the curve is too slow for the first paint, a poll adds it.
 FIRST_WAIT_S = 0.5
 POLL_WAIT_S = 3.0
 router = APIRouter(prefix="/jobs/{ref}", route_class=threads.PooledRoute)
 _THREADS = threads.RequestPool("job-page", 2)
-_page = partial(rendering.render_page, few=FEW, bars=bars, shapes=SHAPES, performance=performance)
+_render_job_page = partial(
+    rendering.render_page, few=OVERVIEW_ROWS, bars=bars, shapes=SHAPES, performance=performance
+)
 
 
 @router.get("")
@@ -71,50 +72,43 @@ async def job_page(
     sort: Annotated[int | None, Query(ge=0, le=100)] = None,
     descending: bool = False,
 ) -> Response:
-    """An unknown metric or range shows the default, because both come and go while a job runs."""
+    """Show a job's overview, or the report of a sweep or a study.
+
+    An unknown metric or range shows the default, because both come and go while a job runs.
+    """
     job = await _THREADS.run(here.service.job, ref)
-    if job.set_state is not None:
+    if job.set_state is not None:  # it is a sweep or a study
         return await threads.get_metrics_pool(job.spec.checkpoint.storage).run(
             _render_experiment, request, here, job, sort, descending
         )
     ledger, incidents = await _THREADS.run(_read_records, here, job)
     attempts = [attempt for attempt, _ in ledger.attempts]
-    offered = list_time_ranges(job, attempts, incidents, here.clock.now()) if attempts else {}
-    span = span if span in offered else "all"
+    time_ranges = list_time_ranges(job, attempts, incidents, here.clock.now()) if attempts else {}
+    if span not in time_ranges:
+        span = "all"
     curve = TimelineCurve()
     if attempts:
-        read = partial(
-            _read_curve,
-            here.metrics_of(job),
-            metric,
-            None if span == "all" else offered[span][1].low,
-        )
+        since = None if span == "all" else time_ranges[span].axis.low
+        read = partial(_read_curve, here.metrics_of(job), metric, since)
         wait_s = POLL_WAIT_S if rendering.is_poll(request) else FIRST_WAIT_S
         try:
             curve = await threads.get_metrics_pool(job.spec.checkpoint.storage).within(wait_s, read)
         except Unavailable as error:
             curve = TimelineCurve(problem=str(error))
+    outputs = await _list_outputs(here, job)
     return await _THREADS.run(
-        _render_overview,
-        request,
-        here,
-        job,
-        ledger,
-        incidents,
-        curve,
-        offered,
-        span,
-        await _list_outputs(here, job),
+        _render_overview, request, here, job, ledger, incidents, curve, time_ranges, span, outputs
     )
 
 
 def _render_experiment(
-    request: Request, here: UseCases, job: Job, sort: int | None, descending: bool
+    request: Request, use_cases: UseCases, job: Job, sort: int | None, descending: bool
 ) -> Response:
-    """``sort``: the number of a column of a sweep's table."""
-    report = here.reports.report(job, MEMBERS)
+    """Render the report of a sweep or a study. ``sort``: the column to sort a sweep's table by."""
+    report = use_cases.reports.report(job, MAX_MEMBERS)
     is_sweep = job.spec.sweep is not None
-    return _page(
+    events, _ = use_cases.queries.events(job.id, OVERVIEW_ROWS + 1, None, newest_first=True)
+    return _render_job_page(
         request,
         "report/page.html",
         job=job,
@@ -122,17 +116,17 @@ def _render_experiment(
         sort=sort,
         descending=descending,
         members=reports.sort_members(report, sort, descending) if is_sweep else [],
-        trials=[] if is_sweep else _list_trials(here, job),
-        warnings=job_warnings.select_job_warnings(job, _read_warnings(here, job)),
-        events=here.queries.events(job.id, FEW + 1, None, newest_first=True)[0],
+        trials=[] if is_sweep else _list_trials(use_cases, job),
+        warnings=job_warnings.select_job_warnings(job, _read_warnings(use_cases, job)),
+        events=events,
     )
 
 
-async def _list_outputs(here: UseCases, job: Job) -> list[JobFileEntry]:
+async def _list_outputs(use_cases: UseCases, job: Job) -> list[JobFileEntry]:
     if job.spec.outputs and job.state is JobState.SUCCEEDED:
         with suppress(Unavailable, RefusedError):  # the list of all files shows the error
             return await threads.get_metrics_pool(job.spec.checkpoint.storage).within(
-                POLL_WAIT_S, lambda: here.files_of(job).below("outputs")
+                POLL_WAIT_S, lambda: use_cases.files_of(job).below("outputs")
             )
     return []
 
@@ -142,15 +136,10 @@ def incidents_page(
     request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
     job = here.service.job(ref)
-    return _render_list(
-        request,
-        here,
-        job,
-        "incidents",
-        *_list_incident_views(
-            here, job, here.queries.brief_incidents(job.id), _read_warnings(here, job), PAGE, cursor
-        ),
-    )
+    incidents = here.queries.brief_incidents(job.id)
+    warnings = _read_warnings(here, job)
+    rows, next_cursor = _list_incident_views(here, job, incidents, warnings, LIST_ROWS, cursor)
+    return _render_list(request, here, job, "incidents", rows, next_cursor)
 
 
 @router.get("/attempts")
@@ -158,13 +147,9 @@ def attempts_page(
     request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
     job = here.service.job(ref)
-    return _render_list(
-        request,
-        here,
-        job,
-        "attempts",
-        *paginate(here.costs.ledger(job).attempts[::-1], PAGE, cursor),
-    )
+    newest_first = here.costs.ledger(job).attempts[::-1]
+    rows, next_cursor = paginate(newest_first, LIST_ROWS, cursor)
+    return _render_list(request, here, job, "attempts", rows, next_cursor)
 
 
 @router.get("/ranks")
@@ -173,10 +158,9 @@ def ranks_page(
 ) -> Response:
     job = here.service.job(ref)
     newest = here.queries.attempt(job.id, job.attempt)
-    rows = performance.build_rank_rows(newest.ranks if newest else ())
-    return _render_list(
-        request, here, job, "ranks", *paginate(rows, 2 * PAGE, cursor), newest=newest
-    )
+    all_rows = performance.build_rank_rows(newest.ranks if newest else ())
+    rows, next_cursor = paginate(all_rows, 2 * LIST_ROWS, cursor)
+    return _render_list(request, here, job, "ranks", rows, next_cursor, newest=newest)
 
 
 @router.get("/checkpoints")
@@ -184,9 +168,8 @@ def checkpoints_page(
     request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
     job = here.service.job(ref)
-    return _render_list(
-        request, here, job, "checkpoints", *here.queries.checkpoints(job.id, PAGE, cursor)
-    )
+    rows, next_cursor = here.queries.checkpoints(job.id, LIST_ROWS, cursor)
+    return _render_list(request, here, job, "checkpoints", rows, next_cursor)
 
 
 @router.get("/events")
@@ -194,9 +177,8 @@ def events_page(
     request: Request, here: ServerContext, ref: JobRefParam, cursor: CursorParam = None
 ) -> Response:
     job = here.service.job(ref)
-    return _render_list(
-        request, here, job, "events", *here.queries.events(job.id, PAGE, cursor, newest_first=True)
-    )
+    rows, next_cursor = here.queries.events(job.id, LIST_ROWS, cursor, newest_first=True)
+    return _render_list(request, here, job, "events", rows, next_cursor)
 
 
 @router.get("/incidents/{attempt}/{generation}")
@@ -215,7 +197,7 @@ def incident_page(
         here.costs.of_incident(incident).cost(),
         job_warnings.select_incident_warnings(incident, _read_warnings(here, job)),
     )
-    return _page(
+    return _render_job_page(
         request,
         "job/incident.html",
         job=job,
@@ -225,79 +207,86 @@ def incident_page(
     )
 
 
-def _read_records(here: UseCases, job: Job) -> tuple[JobLedger, list[Incident]]:
-    return here.costs.ledger(job), here.queries.brief_incidents(job.id)
+def _read_records(use_cases: UseCases, job: Job) -> tuple[JobLedger, list[Incident]]:
+    return use_cases.costs.ledger(job), use_cases.queries.brief_incidents(job.id)
 
 
-def _read_warnings(here: UseCases, job: Job) -> list[JobEvent]:
-    return here.queries.warnings([job.id])[job.id]
+def _read_warnings(use_cases: UseCases, job: Job) -> list[JobEvent]:
+    return use_cases.queries.warnings([job.id])[job.id]
 
 
-def _read_curve(history: MetricHistory, wanted: str, since: float | None) -> TimelineCurve:
+def _read_curve(history: MetricHistory, wanted_metric: str, since: float | None) -> TimelineCurve:
     """Read one metric from the Unix time ``since`` on.
 
     The history is ordered by step, so a first, coarse read finds that step.
     """
     names = history.names()
-    name = wanted if wanted in names else choose_main_metric(names)
+    name = wanted_metric if wanted_metric in names else choose_main_metric(names)
     if name is None:
         return TimelineCurve()
 
     def read(from_step: int) -> list[TimelinePoint]:
-        found = history.curves([name], from_step, points=POINTS).get(name, [])
+        curve = history.curves([name], from_step, points=TIMELINE_POINTS).get(name, [])
         return [
             TimelinePoint(step, datetime.fromisoformat(at).timestamp(), mean, low, high)
-            for step, at, mean, low, high in found
+            for step, at, mean, low, high in curve
         ]
 
     points = read(0)
     if since is not None:
-        before = max((point.step for point in points if point.at < since), default=0)
-        points = [point for point in read(before) if point.at >= since]
+        last_step_before = max((point.step for point in points if point.at < since), default=0)
+        points = [point for point in read(last_step_before) if point.at >= since]
     return TimelineCurve(name, names, points)
 
 
 def _render_overview(
     request: Request,
-    here: UseCases,
+    use_cases: UseCases,
     job: Job,
     ledger: JobLedger,
     incidents: list[Incident],
     curve: TimelineCurve,
-    offered: dict[str, tuple[str, AxisScale]],
+    time_ranges: dict[str, TimeRange],
     span: str,
     outputs: list[JobFileEntry],
 ) -> Response:
-    now = here.clock.now()
+    """Render a job's main page. ``span``: the key of the time range that the charts show."""
+    now = use_cases.clock.now()
     attempts = [attempt for attempt, _ in ledger.attempts]
-    reports = ledger.newest.ranks if ledger.newest else ()
-    ranks = performance.build_rank_rows(reports)
-    forecast = here.costs.forecast([job])[job.id]
-    checkpoints, _ = here.queries.checkpoints(job.id, CHECKPOINTS, None)
-    events, _ = here.queries.events(job.id, FEW + 1, None, newest_first=True)
-    warnings = _read_warnings(here, job)
+    rank_reports = ledger.newest.ranks if ledger.newest else ()
+    ranks = performance.build_rank_rows(rank_reports)
+    forecast = use_cases.costs.forecast([job])[job.id]
+    checkpoints, _ = use_cases.queries.checkpoints(job.id, TIMELINE_CHECKPOINTS, None)
+    events, _ = use_cases.queries.events(job.id, OVERVIEW_ROWS + 1, None, newest_first=True)
+    warnings = _read_warnings(use_cases, job)
     gpu_chart = None
     if attempts and job.spec.resources.gpus_per_node:
-        gpu_chart = build_gpu_chart(here.queries.gpu_history(job.id), offered[span][1].low, now)
-    return _page(
+        since = time_ranges[span].axis.low
+        gpu_chart = build_gpu_chart(use_cases.queries.gpu_history(job.id), since, now)
+    timeline = None
+    if attempts:
+        axis = time_ranges[span].axis
+        timeline = build_timeline(axis, attempts, incidents, checkpoints, curve, now)
+    latest_incidents, _ = _list_incident_views(
+        use_cases, job, incidents, warnings, OVERVIEW_ROWS, cursor=None
+    )
+    return _render_job_page(
         request,
         "job/page.html",
         job=job,
         ledger=ledger,
         newest=ledger.newest,
-        currency=here.costs.currency,
-        headline=build_headline(job, ledger.totals, forecast, reports, now),
+        currency=use_cases.costs.currency,
+        headline=build_headline(job, ledger.totals, forecast, rank_reports, now),
         rail=strips.draw_progress_bar,
         main_metric=choose_main_metric(job.metrics),
-        run=build_timeline(offered[span][1], attempts, incidents, checkpoints, curve, now)
-        if attempts
-        else None,
+        run=timeline,
         draw=draw_timeline,
         curve=curve,
-        ranges=offered,
+        ranges=time_ranges,
         span=span,
         incidents=incidents,
-        latest=_list_incident_views(here, job, incidents, warnings, FEW, None)[0],
+        latest=latest_incidents,
         warnings=job_warnings.select_job_warnings(job, warnings),
         frequent_node=find_most_blamed_node(incidents),
         longest=find_longest_recovery(incidents),
@@ -319,17 +308,18 @@ def _render_overview(
 
 
 def _list_incident_views(
-    here: UseCases,
+    use_cases: UseCases,
     job: Job,
     incidents: list[Incident],
     warnings: list[JobEvent],
     limit: int,
     cursor: str | None,
 ) -> tuple[list[IncidentView], str | None]:
-    """Return a page of incidents with their costs and warnings, newest first, and the
-    next cursor.
+    """Return a page of incidents, newest first, and the next cursor.
+
+    Each has its warnings, and its cost if there are prices.
     """
-    indexes, following = paginate(range(len(incidents))[::-1], limit, cursor)
+    indexes, next_cursor = paginate(range(len(incidents))[::-1], limit, cursor)
     views = {
         index: IncidentView(
             incidents[index],
@@ -337,41 +327,43 @@ def _list_incident_views(
         )
         for index in indexes
     }
-    if not indexes or here.costs.currency is None:
-        return [*views.values()], following
-    costs = here.costs.sum_by_incident(job.id, incidents, indexes[-1])
-    return [
-        replace(view, cost=costs[index - indexes[-1]].cost()) for index, view in views.items()
-    ], following
+    if not indexes or use_cases.costs.currency is None:
+        return [*views.values()], next_cursor
+    oldest_index = indexes[-1]
+    costs = use_cases.costs.sum_by_incident(job.id, incidents, oldest_index)  # from that one on
+    priced_views = [
+        replace(view, cost=costs[index - oldest_index].cost()) for index, view in views.items()
+    ]
+    return priced_views, next_cursor
 
 
 def _render_list(
     request: Request,
-    here: UseCases,
+    use_cases: UseCases,
     job: Job,
     kind: str,
     rows: Sequence[object],
-    following: str | None,
+    next_cursor: str | None,
     **more: Any,
 ) -> Response:
-    return _page(
+    return _render_job_page(
         request,
         "job/list.html",
         job=job,
         kind=kind,
         rows=rows,
-        following=following,
-        currency=here.costs.currency,
+        following=next_cursor,
+        currency=use_cases.costs.currency,
         **more,
     )
 
 
-def _list_trials(here: UseCases, study: Job) -> list[Job]:
+def _list_trials(use_cases: UseCases, study: Job) -> list[Job]:
     """Return the newest trials, oldest first. Large specs need several pages."""
-    trials, cursor = here.queries.jobs(None, {}, MEMBERS, None, member_of=study.id)
-    while cursor and len(trials) < MEMBERS:
-        more, cursor = here.queries.jobs(
-            None, {}, MEMBERS - len(trials), cursor, member_of=study.id
+    trials, cursor = use_cases.queries.jobs(None, {}, MAX_MEMBERS, None, member_of=study.id)
+    while cursor and len(trials) < MAX_MEMBERS:
+        more, cursor = use_cases.queries.jobs(
+            None, {}, MAX_MEMBERS - len(trials), cursor, member_of=study.id
         )
         trials += more
     return trials[::-1]

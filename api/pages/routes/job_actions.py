@@ -73,22 +73,22 @@ def confirm_limit(here: ServerContext, request: Request, ref: JobRefParam) -> Re
 
 @router.post("/limit")
 def set_limit(here: ServerContext, ref: JobRefParam, form: CheckedForm) -> Response:
-    asked = validate_form(ChangeRequest, {"max_cost": form.get("max_cost", "")})
-    job = here.service.set_max_cost(ref, asked.max_cost)
+    change = validate_form(ChangeRequest, {"max_cost": form.get("max_cost", "")})
+    job = here.service.set_max_cost(ref, change.max_cost)
     return redirect(f"/jobs/{job.id}")
 
 
 @router.post("/drill")
 def drill(here: ServerContext, ref: JobRefParam, form: CheckedForm) -> Response:
-    asked = validate_form(DrillForm, form)
-    if not here.use_ticket(f"drill {asked.key}", here.clock.now()):
+    drill_form = validate_form(DrillForm, form)
+    if not here.use_ticket(f"drill {drill_form.key}", here.clock.now()):
         raise HttpError(
             409,
             "form_used",
             "this form was sent twice, and only the first time counts. "
             "See the job's events for the result",
         )
-    here.drills.drill(ref, asked.fault, asked.rank)
+    here.drills.drill(ref, drill_form.fault, drill_form.rank)
     return redirect(f"/jobs/{here.service.job(ref).id}")
 
 

@@ -33,25 +33,31 @@ def jobs_page(
     user: JobSearchParam = "",
     cursor: CursorParam = None,
 ) -> Response:
-    q, label, problem = q.strip(), label.strip(), None
+    """List the jobs that match the filters. ``q`` is the text of the search box."""
+    q = q.strip()
+    label = label.strip()
+    problem = None
     try:
         labels = parse_labels([label] if label else [])
     except HttpError as error:
-        labels, problem = {}, error.errors[0]["message"]
+        labels = {}
+        problem = error.errors[0]["message"]
+    filters = {"state": state, "q": q, "label": label, "project": project, "user": user}
 
     def link(**changes: str | None) -> str:
-        query = {"state": state, "q": q, "label": label, "project": project, "user": user} | changes
-        return (
-            f"/jobs?{urlencode({name: value for name, value in query.items() if value})}"
-        ).removesuffix("?")
+        """Return the address of this page, with some filters changed."""
+        query = urlencode({name: value for name, value in (filters | changes).items() if value})
+        return f"/jobs?{query}" if query else "/jobs"
 
-    jobs, following = here.queries.jobs(
+    jobs, next_cursor = here.queries.jobs(
         state, labels, threads.PAGE, cursor, q, active_first=True, project=project, user=user
     )
     totals = here.costs.sum_by_job([job.id for job in jobs])
     forecasts = here.costs.forecast(jobs, only_limited=True)
     incidents = here.queries.incident_steps([job.id for job in jobs if not job.state.final])
     all_counts = here.queries.job_counts({}, "")
+    is_filtered = labels or q or project or user
+    counts = here.queries.job_counts(labels, q, project, user) if is_filtered else all_counts
     return render_page(
         request,
         "jobs/list.html",
@@ -64,26 +70,17 @@ def jobs_page(
         currency=here.costs.currency,
         states=STATES,
         all_counts=all_counts,
-        counts=here.queries.job_counts(labels, q, project, user)
-        if labels or q or project or user
-        else all_counts,
-        chosen={
-            "state": state,
-            "q": q,
-            "label": label,
-            "project": project,
-            "user": user,
-            "cursor": cursor,
-        },
+        counts=counts,
+        chosen={**filters, "cursor": cursor},
         problem=problem,
-        following=following,
+        following=next_cursor,
         link=link,
         cluster=_summarize_cluster(here),
     )
 
 
-def _summarize_cluster(here: UseCases) -> dict[str, object]:
-    records = here.nodes.stored_records()
+def _summarize_cluster(use_cases: UseCases) -> dict[str, object]:
+    records = use_cases.nodes.stored_records()
     capacity = nodes.summarize_capacity(records)
     return {
         "capacity": capacity,
@@ -92,6 +89,6 @@ def _summarize_cluster(here: UseCases) -> dict[str, object]:
         "urgent": sum(
             nodes.rate_urgency(record) is nodes.NodeUrgency.NEEDS_YOU for record in records
         ),
-        "alarms": here.nodes.raised_alarms(),
-        "problem": here.status.cluster_problem(),
+        "alarms": use_cases.nodes.raised_alarms(),
+        "problem": use_cases.status.cluster_problem(),
     }

@@ -40,26 +40,28 @@ async def log(
     generation: OptionalNumberParam = None,
 ) -> Response:
     job = await threads.STREAMS.run(here.service.job, ref)
-    found = LogSearchResult([], complete=True)
+    matches = LogSearchResult([], complete=True)
     status = 200
     problem = ""
     try:
-        found = await find_lines(here, job, search, rank, generation, MAX_LINES, WAIT_S)
+        matches = await find_lines(here, job, search, rank, generation, MAX_LINES, WAIT_S)
     except HttpError as error:
-        status, problem = error.status, error.detail
+        status = error.status
+        problem = error.detail
     except Unavailable as error:
-        status, problem = 503, f"{error}; try again"
+        status = 503
+        problem = f"{error}; try again"
 
     def render() -> Response:
-        lines = build_log_rows(found, search)
+        lines = build_log_rows(matches, search)
         result = {
             "lines": lines,
-            "complete": found.complete and len(lines) == len(found.lines),
+            "complete": matches.complete and len(lines) == len(matches.lines),
             "problem": problem,
         }
-        wanted = {"search": search, "rank": rank, "generation": generation}
+        filters = {"search": search, "rank": rank, "generation": generation}
         return render_page(
-            request, "job/log_page.html", status, job=job, log_wanted=wanted, log_result=result
+            request, "job/log_page.html", status, job=job, log_wanted=filters, log_result=result
         )
 
     return await threads.STREAMS.run(render)

@@ -18,7 +18,7 @@ from orchestrator.principal import Principal
 HOME = "/jobs"
 SINGLE_SIGN_ON_S = 12 * 3600  # then the provider is asked again, which may have removed the user
 # Browsers read //host and /\host as another site, and drop tabs and line breaks first.
-LOCAL = re.compile(r"/(?![/\\])[!-~]{0,999}")
+LOCAL_PATH = re.compile(r"/(?![/\\])[!-~]{0,999}")
 NOT_REVOKED = (
     "this browser is signed out, but the database did not answer, "
     "so copies of its cookie stay valid. If there may be any, change the token"
@@ -27,9 +27,9 @@ public = APIRouter()
 router = APIRouter()
 
 
-def choose_redirect_path(wanted: str) -> str:
-    """Return ``wanted`` if it is a path on this server, else the list of jobs."""
-    return wanted if LOCAL.fullmatch(wanted) else HOME
+def choose_redirect_path(next_path: str) -> str:
+    """Return ``next_path`` if it is a path on this server, else the list of jobs."""
+    return next_path if LOCAL_PATH.fullmatch(next_path) else HOME
 
 
 @router.get("/")
@@ -40,25 +40,26 @@ async def home() -> Response:
 @public.get("/login")
 async def login_form(request: Request, next: str = HOME, code: str = "") -> Response:
     """Show the form, or exchange the ``code`` of a login link for a session."""
-    known = credentials.get_verifier(request)
-    wanted = choose_redirect_path(next)
-    link_id = known.links.read_ticket_id(code)
-    present = await known.verify_session(request)
-    principal = None if link_id is None else await known.verify_ticket(request, link_id)
-    # Else another site could swap the session.
-    if principal and present and present.user != principal.user:
+    verifier = credentials.get_verifier(request)
+    next_path = choose_redirect_path(next)
+    link_id = verifier.links.read_ticket_id(code)
+    signed_in = await verifier.verify_session(request)
+    link_principal = None if link_id is None else await verifier.verify_ticket(request, link_id)
+    # Refuse a link for a different user, or another site could swap the session.
+    if link_principal and signed_in and signed_in.user != link_principal.user:
         raise HttpError(
             403,
             "cross_origin",
-            f"this link is for {principal.user}, but you are {present.user}; sign out first",
+            f"this link is for {link_principal.user}, but you are {signed_in.user}; sign out first",
         )
-    if link_id is not None and principal and await known.sessions.use_link(link_id):
-        return await _start_session(request, principal, wanted, "with a login link")
-    if present:
-        return redirect(wanted)
-    if code or known.sessions.cookie in request.cookies:
-        await known.refuse(request, "the login link is wrong, used or expired" if code else "")
-    return _render_login_form(request, wanted, "link" if code else None)
+    if link_id is not None and link_principal and await verifier.sessions.use_link(link_id):
+        return await _start_session(request, link_principal, next_path, "with a login link")
+    if signed_in:
+        return redirect(next_path)
+    # The browser has sent a link or a cookie, and neither is valid.
+    if code or verifier.sessions.cookie in request.cookies:
+        await verifier.refuse(request, "the login link is wrong, used or expired" if code else "")
+    return _render_login_form(request, next_path, "link" if code else None)
 
 
 @public.post("/login")
@@ -71,12 +72,13 @@ async def sign_in(request: Request) -> Response:
             f"the login form may have {connections.LOGIN_BYTES} bytes; paste only the token",
         )
     fields = await forms.read_form_fields(request)
-    known = credentials.get_verifier(request)
-    wanted = choose_redirect_path(fields.get("next", HOME))
-    principal = await known.verify_token(request, fields.get("token", "").strip().encode())
+    verifier = credentials.get_verifier(request)
+    next_path = choose_redirect_path(fields.get("next", HOME))
+    principal = await verifier.verify_token(request, fields.get("token", "").strip().encode())
     if principal is None:
-        await known.refuse(request, "the token is unknown, revoked or expired")
-        return _render_login_form(request, wanted, "token")
+        await verifier.refuse(request, "the token is unknown, revoked or expired")
+        return _render_login_form(request, next_path, "token")
+    # Another site must not sign this browser in as some other user.
     if (
         principal.token is not None
         and "origin" in request.headers
@@ -85,11 +87,12 @@ async def sign_in(request: Request) -> Response:
         raise HttpError(
             403, "cross_origin", "another site tried to sign you in as one of its users"
         )
-    return await _start_session(request, principal, wanted, "with a token")
+    return await _start_session(request, principal, next_path, "with a token")
 
 
 @public.get(auth.SINGLE_SIGN_ON)
 async def to_provider(request: Request, next: str = HOME) -> Response:
+    """Start single sign-on: send the browser to the identity provider."""
     provider = _require_provider(request)
     request.session["next"] = choose_redirect_path(next)
     async with provider.slot():
@@ -98,21 +101,22 @@ async def to_provider(request: Request, next: str = HOME) -> Response:
 
 @public.get(f"{auth.SINGLE_SIGN_ON}/callback")
 async def from_provider(request: Request) -> Response:
+    """Finish single sign-on: start a session for the user whom the provider vouches for."""
     provider = _require_provider(request)
-    known = credentials.get_verifier(request)
-    wanted = request.session.pop("next", HOME)
+    verifier = credentials.get_verifier(request)
+    next_path = request.session.pop("next", HOME)
     try:
         async with provider.slot():
             email = await provider.email(request)
-        principal = await credentials.LOOKUPS.ask(known.users.sign_in, email, SINGLE_SIGN_ON_S)
+        principal = await credentials.LOOKUPS.ask(verifier.users.sign_in, email, SINGLE_SIGN_ON_S)
         if principal is None:
             raise single_sign_on.SignInError(
                 f"KeepStep has no user {email[:200]}; ask an admin to add you"
             )
     except single_sign_on.SignInError as error:
-        await known.refuse(request, str(error))
-        return _render_login_form(request, wanted, "provider", str(error))
-    return await _start_session(request, principal, wanted, "with single sign-on")
+        await verifier.refuse(request, str(error))
+        return _render_login_form(request, next_path, "provider", str(error))
+    return await _start_session(request, principal, next_path, "with single sign-on")
 
 
 def _require_provider(request: Request) -> single_sign_on.OidcProvider:
@@ -123,14 +127,15 @@ def _require_provider(request: Request) -> single_sign_on.OidcProvider:
 
 
 def _render_login_form(
-    request: Request, wanted: str, refused: str | None, why: str = ""
+    request: Request, next_path: str, refused: str | None, why: str = ""
 ) -> Response:
+    """Render the login form. ``refused``: what has failed ("link", "token" or "provider")."""
     has_provider = single_sign_on.get_provider(request) is not None
     return render_page(
         request,
         "login.html",
         403 if refused else 200,
-        next=wanted,
+        next=next_path,
         refused=refused,
         why=why,
         has_provider=has_provider,
@@ -147,23 +152,29 @@ async def sign_out(request: Request) -> Response:
         response = await request.app.exception_handlers[HttpError](
             request, HttpError(503, "unavailable", NOT_REVOKED)
         )
-    return _with_cookie(request, response, "", 0)
+    return _with_cookie(request, response, value="", lifetime_s=0)
 
 
-async def _start_session(request: Request, principal: Principal, path: str, how: str) -> Response:
+async def _start_session(
+    request: Request, principal: Principal, path: str, login_method: str
+) -> Response:
     """Start a session, or renew the current one so that forms in other tabs stay valid."""
-    known = credentials.get_verifier(request)
-    current = None
+    verifier = credentials.get_verifier(request)
+    current_session = None
     # The first admin can sign in without the database, to see what is wrong.
     with suppress(Unavailable):
-        current = await known.sessions.active(request)
-        await known.record_login(request, principal, how)
+        current_session = await verifier.sessions.active(request)
+        await verifier.record_login(request, principal, login_method)
     return _with_cookie(
-        request, redirect(path), known.sessions.create(principal, current), sessions.SESSION_S
+        request,
+        redirect(path),
+        verifier.sessions.create(principal, current_session),
+        sessions.SESSION_S,
     )
 
 
 def _with_cookie(request: Request, response: Response, value: str, lifetime_s: int) -> Response:
+    """Set the session cookie. It is marked secure if the browser uses HTTPS, also via a proxy."""
     # A client that fakes these headers only restricts its own cookie.
     schemes = (
         request.scope["scheme"],

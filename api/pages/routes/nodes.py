@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from typing import Literal
 
 from fastapi import APIRouter, Request, Response
@@ -36,26 +37,26 @@ def nodes_page(
     records = here.nodes.stored_records()
     q = q.strip()
     urgency = {record.name: nodes.rate_urgency(record) for record in records}
-    found = [record for record in records if not q or nodes.matches_search(record, q)]
-    on_page, following = paginate(
-        sorted(found, key=lambda record: urgency[record.name]), threads.PAGE, cursor
+    matching = [record for record in records if not q or nodes.matches_search(record, q)]
+    on_page, next_cursor = paginate(
+        sorted(matching, key=lambda record: urgency[record.name]), threads.PAGE, cursor
     )
-    shown = here.nodes.explain(on_page)
-    usage = here.nodes.usage(shown)
+    views = here.nodes.explain(on_page)
+    usage = here.nodes.usage(views)
     return render_page(
         request,
         "nodes/list.html",
-        rows=[nodes.build_node_row(view, usage.get(view.record.name)) for view in shown],
-        job_names=here.queries.job_names({job for view in shown for job in view.jobs}),
+        rows=[nodes.build_node_row(view, usage.get(view.record.name)) for view in views],
+        job_names=here.queries.job_names({job for view in views for job in view.jobs}),
         total=len(records),
         urgent=sum(level is nodes.NodeUrgency.NEEDS_YOU for level in urgency.values()),
-        counts=Counter(urgency[record.name] for record in found),
+        counts=Counter(urgency[record.name] for record in matching),
         capacity=nodes.summarize_capacity(records),
         raised=here.nodes.raised_alarms(),
         cluster_problem=here.status.cluster_problem(),
         q=q,
         cursor=cursor,
-        following=following,
+        following=next_cursor,
     )
 
 
@@ -82,10 +83,10 @@ def confirm_node_action(
     name: NodeRefParam,
     action: Literal[NodeActionName, "act"],
 ) -> Response:
+    """Ask the user to confirm an action. "act" offers all actions that suit the node."""
     record = here.nodes.stored_node(name).record
-    return _render_confirmation(
-        request, record, nodes.list_node_actions(record) if action == "act" else [action], {}
-    )
+    actions = nodes.list_node_actions(record) if action == "act" else [action]
+    return _render_confirmation(request, record, actions, form={})
 
 
 @router.post("/nodes/{name}/{action}")
@@ -131,29 +132,35 @@ def reset_breaker(request: Request, here: ServerContext, form: CheckedForm) -> R
     return redirect("/nodes")
 
 
-def _read_actor_and_reason(here: UseCases, form: CheckedForm) -> tuple[NodeService, str]:
-    """Return the operations in the actor's name, and the reason.
+def _read_actor_and_reason(use_cases: UseCases, form: CheckedForm) -> tuple[NodeService, str]:
+    """Return the node service, acting in the name that the form gives, and the form's reason.
 
     Raises RefusedError if the fields break the limits of the REST API.
     """
     try:
-        asked = validate_form(
+        node_request = validate_form(
             NodeRequest, {"reason": form.get("reason", ""), "actor": form.get("actor", "").strip()}
         )
     except InvalidSpecError as error:
         first = error.problems[0]
         raise RefusedError("invalid_input", first.message, first.field) from error
-    return asked.signed(here), asked.reason
+    return node_request.signed(use_cases), node_request.reason
 
 
 def _render_confirmation(
     request: Request,
     record: NodeRecord,
-    actions: list[str],
+    actions: Sequence[str],
     form: CheckedForm,
     refused: RefusedError | None = None,
 ) -> Response:
-    status = 200 if refused is None else 422 if refused.field else 409
+    """Render the form that confirms ``actions``, with the error of a refused try if any."""
+    if refused is None:
+        status = 200
+    elif refused.field:
+        status = 422
+    else:
+        status = 409
     return render_page(
         request,
         "nodes/confirm.html",

@@ -44,7 +44,8 @@ THREADS = threads.RequestPool("submit-form")
 class SubmissionDraft(BaseModel):
     """The fields of the form.
 
-    ``bundle``: code that was chosen at an earlier stage. ``step``: where a retry starts.
+    ``bundle``: code that was chosen at an earlier stage. ``code_of``: another job, whose code to
+    use. ``step``: where a retry starts. ``key``: the idempotency key.
     """
 
     stage: Literal["edit", "review", "start"] = "review"
@@ -62,7 +63,7 @@ class SubmissionDraft(BaseModel):
 
 @router.get("/submit")
 def submit_form(request: Request) -> Response:
-    return _render_editor(request, None, SubmissionDraft(spec=spec_form.EXAMPLE))
+    return _render_editor(request, parent=None, draft=SubmissionDraft(spec=spec_form.EXAMPLE))
 
 
 @router.get("/jobs/{ref}/retry")
@@ -76,46 +77,46 @@ def retry_form(here: ServerContext, request: Request, ref: JobRefParam) -> Respo
 
 @router.post("/submit")
 async def submit(here: ServerContext, request: Request, form: forms.CheckedForm) -> Response:
-    return await _advance(here, request, None, forms.validate_form(SubmissionDraft, form))
+    draft = forms.validate_form(SubmissionDraft, form)
+    return await _handle_stage(here, request, parent=None, draft=draft)
 
 
 @router.post("/jobs/{ref}/retry")
 async def retry(
     here: ServerContext, request: Request, ref: JobRefParam, form: forms.CheckedForm
 ) -> Response:
-    return await _advance(
-        here,
-        request,
-        await THREADS.run(here.service.job, ref),
-        forms.validate_form(SubmissionDraft, form),
-    )
+    parent = await THREADS.run(here.service.job, ref)
+    draft = forms.validate_form(SubmissionDraft, form)
+    return await _handle_stage(here, request, parent, draft)
 
 
-async def _advance(
-    here: UseCases, request: Request, parent: Job | None, draft: SubmissionDraft
+async def _handle_stage(
+    use_cases: UseCases, request: Request, parent: Job | None, draft: SubmissionDraft
 ) -> Response:
-    """Go to the stage that the form asks for, or back to the editor with what was typed and what is
-    wrong.
+    """Go to the stage that the form asks for. After an error, show the editor again with it.
+
+    ``parent``: the job to retry; None for a new job.
     """
     if draft.stage != "start":
-        here.principal.audit(action="JobDraft")
+        use_cases.principal.audit(action="JobDraft")
     if draft.stage == "edit":
         return _render_editor(request, parent, draft)
     try:
-        draft.bundle = await _choose_bundle(here, draft, forms.get_uploaded_file(request))
-        draft.code_of = ""
+        draft.bundle = await _choose_bundle(use_cases, draft, forms.get_uploaded_file(request))
+        draft.code_of = ""  # from now on, ``bundle`` names that code
         spec = await THREADS.run(
             spec_form.parse_spec, draft.spec, draft.bundle, parent.spec if parent else None
         )
-        if spec.bundle is not None and not await threads.BUNDLES.ask(
-            here.bundles.renew, spec.bundle
-        ):
-            raise InvalidSpecError(
-                FieldError("bundle", "the server does not have this code; choose a zip")
-            )
+        if spec.bundle is not None:
+            is_stored = await threads.BUNDLES.ask(use_cases.bundles.renew, spec.bundle)
+            if not is_stored:
+                raise InvalidSpecError(
+                    FieldError("bundle", "the server does not have this code; choose a zip")
+                )
         if draft.stage == "review":
-            return await THREADS.ask(_render_review, here, request, parent, draft, spec)
-        return redirect(f"/jobs/{(await THREADS.run(_start, here, parent, draft, spec)).id}")
+            return await THREADS.ask(_render_review, use_cases, request, parent, draft, spec)
+        job = await THREADS.run(_start_job, use_cases, parent, draft, spec)
+        return redirect(f"/jobs/{job.id}")
     except (
         HttpError,
         BadBundleError,
@@ -133,18 +134,20 @@ async def _advance(
         return _render_editor(request, parent, draft, 503, FieldError("", f"{error}; {advice}"))
 
 
-async def _choose_bundle(here: UseCases, draft: SubmissionDraft, upload: IO[bytes] | None) -> str:
+async def _choose_bundle(
+    use_cases: UseCases, draft: SubmissionDraft, upload: IO[bytes] | None
+) -> str:
     """Return the bundle that the form chooses; empty if it leaves that to the spec."""
     if upload is not None and draft.code_of:
         raise InvalidSpecError(FieldError("code", "choose either a zip or another job, not both"))
     if upload is not None:
         with upload:
             async with stage_code(upload) as code:
-                await store_code(here, code)
+                await store_code(use_cases, code)
         return code.sha256
     if not draft.code_of:
         return draft.bundle
-    source = await THREADS.run(here.service.job, draft.code_of.strip())
+    source = await THREADS.run(use_cases.service.job, draft.code_of.strip())
     if source.spec.bundle is None:
         raise InvalidSpecError(
             FieldError("code", f"job {source.id} has no code; choose another job or a zip")
@@ -153,45 +156,50 @@ async def _choose_bundle(here: UseCases, draft: SubmissionDraft, upload: IO[byte
 
 
 def _render_review(
-    here: UseCases, request: Request, parent: Job | None, draft: SubmissionDraft, spec: JobSpec
+    use_cases: UseCases, request: Request, parent: Job | None, draft: SubmissionDraft, spec: JobSpec
 ) -> Response:
+    """Render the stage before the start: the full spec, what a retry changes, and the plan."""
     changes = spec_form.diff_specs(_submitted_spec(parent), spec) if parent else {}
     if parent is None:
-        origin = here.validator.starts_from(here.validator.with_defaults(spec))
+        origin = use_cases.validator.starts_from(use_cases.validator.with_defaults(spec))
     else:
         spec = with_changes(_submitted_spec(parent), changes)
-        origin = here.submission.retry_starts_from(parent, draft.start_step())
-    complete = here.validator.with_defaults(spec)
-    warnings = here.validator.check_script(complete)
+        origin = use_cases.submission.retry_starts_from(parent, draft.start_step())
+    complete_spec = use_cases.validator.with_defaults(spec)
+    warnings = use_cases.validator.check_script(complete_spec)
     plan = serialize_plan(
-        here.planner.plan(complete),
+        use_cases.planner.plan(complete_spec),
         origin,
-        complete.caveat,
-        chosen_values(complete, list_unset_fields(spec)),
+        complete_spec.caveat,
+        chosen_values(complete_spec, list_unset_fields(spec)),
         warnings,
     )
-    shown = {
-        "spec": complete,
+    template_values = {
+        "spec": complete_spec,
         "yaml": spec_form.format_spec(spec),
         "changed": sorted(changes),
         "plan": plan,
     }
-    return render_page(request, "submit/review.html", 200, parent=parent, draft=draft, **shown)
+    return render_page(
+        request, "submit/review.html", 200, parent=parent, draft=draft, **template_values
+    )
 
 
 def _submitted_spec(job: Job) -> JobSpec:
+    """Return the job's spec as it was submitted, without the resources that KeepStep chose."""
     return reopen_resources(job.spec, job.chosen)
 
 
-def _start(here: UseCases, parent: Job | None, draft: SubmissionDraft, spec: JobSpec) -> Job:
+def _start_job(
+    use_cases: UseCases, parent: Job | None, draft: SubmissionDraft, spec: JobSpec
+) -> Job:
     if parent is None:
-        return here.submission.submit(spec, str(draft.key), fingerprint_spec(spec))[0]
-    return here.submission.retry(
-        parent.id,
-        draft.start_step(),
-        str(draft.key),
-        spec_form.diff_specs(_submitted_spec(parent), spec),
-    )[0]
+        job, _ = use_cases.submission.submit(spec, str(draft.key), fingerprint_spec(spec))
+        return job
+    start_step = draft.start_step()
+    changes = spec_form.diff_specs(_submitted_spec(parent), spec)
+    job, _ = use_cases.submission.retry(parent.id, start_step, str(draft.key), changes)
+    return job
 
 
 def _render_editor(
@@ -213,6 +221,7 @@ def _render_editor(
 
 
 def _list_problems(error: Exception) -> list[FieldError]:
+    """Convert an error to what the editor shows. An empty field name means the whole form."""
     match error:
         case InvalidSpecError():
             return list(error.problems)

@@ -24,7 +24,7 @@ _EXPORTS = threads.RequestPool("audit-export", 1, "database")
 
 @router.get("/projects")
 def projects_page(request: Request, here: ServerContext, cursor: CursorParam = None) -> Response:
-    preemptions, following = here.projects.preemptions(threads.PAGE, cursor)
+    preemptions, next_cursor = here.projects.preemptions(threads.PAGE, cursor)
     return render_page(
         request,
         "teams/projects.html",
@@ -33,7 +33,7 @@ def projects_page(request: Request, here: ServerContext, cursor: CursorParam = N
         preemptions=preemptions,
         job_names=here.queries.job_names({entry.target for entry in preemptions}),
         cursor=cursor,
-        following=following,
+        following=next_cursor,
     )
 
 
@@ -57,16 +57,16 @@ def audit_page(
     target: AuditFilterParam = "",
     cursor: CursorParam = None,
 ) -> Response:
-    chosen = drop_empty_filters(user=user, action=action, target=target)
-    entries, following = here.audit(chosen, None, threads.PAGE, cursor)
+    filters = drop_empty_filters(user=user, action=action, target=target)
+    entries, next_cursor = here.audit(filters, None, threads.PAGE, cursor)
     return render_page(
         request,
         "teams/audit.html",
         entries=entries,
-        chosen=chosen,
-        query=urlencode(chosen),
+        chosen=filters,
+        query=urlencode(filters),
         cursor=cursor,
-        following=following,
+        following=next_cursor,
     )
 
 
@@ -77,7 +77,10 @@ async def audit_export(
     action: AuditFilterParam = "",
     target: AuditFilterParam = "",
 ) -> Response:
-    """Send all entries as JSON Lines, in which no text can become a spreadsheet's formula."""
+    """Download the matching entries of the audit log.
+
+    The format is JSON Lines, because a spreadsheet could run text in a CSV file as a formula.
+    """
 
     def lines() -> Generator[str]:
         cursor = None

@@ -35,9 +35,9 @@ def usage_page(
     cursor: CursorParam = None,
     csv: bool = False,
 ) -> Response:
-    """``first`` and ``last`` are days in UTC, and both count.
+    """Show the usage from the day ``first`` to the day ``last``, in UTC. Both days count.
 
-    The default is 30 days. ``csv``: download the rows instead.
+    The default is the last 30 days. ``csv``: download the rows instead.
     """
     today = datetime.fromtimestamp(here.clock.now(), UTC).date()
     last = last or today
@@ -49,17 +49,18 @@ def usage_page(
         )
         raise validation_error([FieldProblem(field="last", message=message)])
     check_grouping(group_by)
-    since, until = (
-        datetime.combine(day, time(), UTC).timestamp() + more
-        for day, more in ((first, 0), (last, DAY))
-    )
+    since = datetime.combine(first, time(), UTC).timestamp()
+    until = datetime.combine(last, time(), UTC).timestamp() + DAY
     if csv:
         return _download_csv(here, group_by, since, until, f"usage-{first}-to-{last}.csv")
     days, totals = here.costs.usage("day", since, until)
     days = usage.fill_missing_days(days, first, min(last, today))
     idle = here.costs.idle(since, until)
-    groups = days[::-1] if group_by == "day" else here.costs.usage(group_by, since, until)[0]
-    rows, following = paginate(groups, threads.PAGE, cursor)
+    if group_by == "day":
+        groups = days[::-1]  # newest first
+    else:
+        groups, _ = here.costs.usage(group_by, since, until)
+    rows, next_cursor = paginate(groups, threads.PAGE, cursor)
     unit = usage.choose_unit(totals, idle, here.costs.currency)
 
     def link(**changes: object) -> str:
@@ -78,7 +79,7 @@ def usage_page(
         totals=totals,
         idle=idle,
         unit=unit,
-        chart=usage.build_usage_chart(days, idle, unit) if days[1:] else None,
+        chart=usage.build_usage_chart(days, idle, unit) if len(days) > 1 else None,
         rows=rows,
         count=len(groups),
         labels=here.queries.label_names(),
@@ -86,7 +87,7 @@ def usage_page(
             [row.key or "" for row in rows] if group_by == "job" else []
         ),
         cursor=cursor,
-        following=following,
+        following=next_cursor,
     )
 
 

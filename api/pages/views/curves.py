@@ -41,43 +41,41 @@ def build_comparison_chart(
     Time counts from each job's own start, so that jobs of different days can be compared.
     """
     drawn = [curve for curve in curves if curve.points]
-    xs = [
-        _elapsed_seconds(curve) if by_time else [float(point[0]) for point in curve.points]
-        for curve in drawn
-    ]
-    axis = ChartAxis("Step", formats.count)
-    unit = 1
     if by_time:
-        longest = max((max(each) for each in xs), default=0.0)
-        word, unit = next(
-            ((word, seconds) for word, seconds in UNITS.items() if longest >= 3 * seconds),
-            ("Seconds", 1),
-        )
-        axis = ChartAxis(f"{word} since the job started", from_zero=True)
-    namesakes = Counter(curve.job.name for curve in drawn)
+        xs_by_curve = [_elapsed_seconds(curve) for curve in drawn]
+        longest_s = max((max(xs) for xs in xs_by_curve), default=0.0)
+        unit_name, x_unit = _choose_time_unit(longest_s)
+        x_axis = ChartAxis(f"{unit_name} since the job started", from_zero=True)
+    else:
+        xs_by_curve = [[float(step) for step, *_ in curve.points] for curve in drawn]
+        x_unit = 1
+        x_axis = ChartAxis("Step", formats.count)
+    shows_bands = len(drawn) <= MAX_BANDS
+    name_counts = Counter(curve.job.name for curve in drawn)
     series = []
-    for (job, _, found, _), along in zip(drawn, xs, strict=True):
-        values = (
-            point[2:] if len(drawn) <= MAX_BANDS else (point[2], None, None) for point in found
-        )
+    for curve, xs in zip(drawn, xs_by_curve, strict=True):
         points = [
-            ChartPoint(x / unit, mean, low, high)
-            for x, (mean, low, high) in zip(along, values, strict=True)
+            ChartPoint(x / x_unit, mean, low, high) if shows_bands else ChartPoint(x / x_unit, mean)
+            for x, (_, _, mean, low, high) in zip(xs, curve.points, strict=True)
         ]
-        series.append(
-            ChartSeries(
-                job.name if namesakes[job.name] == 1 else f"{job.name} ({job.id})",
-                points,
-                f"/jobs/{job.id}",
-            )
-        )
-    return LineChart(
-        f"{metric} by {'time' if by_time else 'step'}", axis, ChartAxis(metric, log=None), series
-    )
+        job = curve.job
+        name = job.name if name_counts[job.name] == 1 else f"{job.name} ({job.id})"
+        series.append(ChartSeries(name, points, href=f"/jobs/{job.id}"))
+    title = f"{metric} by {'time' if by_time else 'step'}"
+    return LineChart(title, x_axis, ChartAxis(metric, log=None), series)
+
+
+def _choose_time_unit(longest_s: float) -> tuple[str, int]:
+    """Return the name and the seconds of the largest unit that fits three times into a run."""
+    for name, seconds in UNITS.items():
+        if longest_s >= 3 * seconds:
+            return name, seconds
+    return "Seconds", 1
 
 
 def _elapsed_seconds(curve: JobCurve) -> list[float]:
-    times = [datetime.fromisoformat(point[1]).timestamp() for point in curve.points]
+    """Return the time of each point, in seconds since the job started."""
+    times = [datetime.fromisoformat(at).timestamp() for _, at, *_ in curve.points]
     # A node's clock may be behind the server's.
     start = min(curve.job.started_at or times[0], *times)
     return [at - start for at in times]

@@ -69,59 +69,61 @@ class FeedRow(NamedTuple):
 
 def build_feed_row(item: FeedItem, now: float) -> FeedRow:
     time = to_local_time(item.at)
+    days_ago = (to_local_time(now).date() - time.date()).days
+    full_date = f"{time:%A, %b} {time.day}, {time.year}"
     notable = NOTABLE.get(item.reason)
-    day = {0: "Today", 1: "Yesterday"}.get(
-        (to_local_time(now).date() - time.date()).days, f"{time:%A, %b} {time.day}, {time.year}"
-    )
-    shape, title = (SHAPES[notable.tone], notable.title) if notable else ("", item.reason)
-    if item.is_over:
+    shape = SHAPES[notable.tone] if notable else ""
+    if item.is_over:  # the trouble has passed
         shape = SHAPES[FeedTone.GOOD]
     return FeedRow(
-        item,
-        day,
-        f"{time:%b} {time.day}",
-        f"{time:%H:%M:%S}",
-        shape,
-        title,
-        "" if item.actor == KEEPSTEP else item.actor,
+        item=item,
+        day={0: "Today", 1: "Yesterday"}.get(days_ago, full_date),
+        date=f"{time:%b} {time.day}",
+        clock=f"{time:%H:%M:%S}",
+        shape=shape,
+        title=notable.title if notable else item.reason,
+        by="" if item.actor == KEEPSTEP else item.actor,
     )
 
 
 def sum_up_warnings(nodes: Mapping[str, NodeAdvice]) -> list[FeedItem]:
     """Return one item for all nodes that work despite a warning, if any.
 
-    Their newest event may be about something else.
+    It is built from their status, because their newest event may be about something else.
     """
-    warned = [name for name, advice in nodes.items() if advice.status is NodeStatus.WARNING]
-    if not warned:
+    warned_nodes = [
+        latest_node for latest_node, advice in nodes.items() if advice.status is NodeStatus.WARNING
+    ]
+    if not warned_nodes:
         return []
-    name = max(warned, key=lambda each: nodes[each].since)
+    latest_node = max(warned_nodes, key=lambda each: nodes[each].since)
     return [
         FeedItem(
             0,
-            nodes[name].since,
+            nodes[latest_node].since,
             NodeReason.CONDITION_BEGAN,
-            nodes[name].why or "",
-            name,
-            other_nodes=len(warned) - 1,
+            nodes[latest_node].why or "",
+            latest_node,
+            other_nodes=len(warned_nodes) - 1,
         )
     ]
 
 
 def has_overcome(job: Job, item: FeedItem, warnings: Sequence[JobEvent]) -> bool:
     """Return whether the job's record shows that the trouble of ``item`` is over."""
-    # No event `Recovered` follows if the ranks have trained on.
+    # Ask the job's state, because no `Recovered` event follows if the ranks just kept training.
     if item.reason == Reason.UNREACHABLE:
         return (
             job.state in (JobState.RUNNING, JobState.SUCCEEDED) and job.reason != Reason.UNREACHABLE
         )
-    if item.reason == Reason.NON_FINITE:  # it precedes the warning `Diverged` in its generation
-        diverged = {
-            (each.attempt, each.generation)
-            for each in warnings
-            if each.reason == EventReason.DIVERGED
+    # A `Diverged` warning follows this event in the same generation, and both end together.
+    if item.reason == Reason.NON_FINITE:
+        diverged_generations = {
+            (warning.attempt, warning.generation)
+            for warning in warnings
+            if warning.reason == EventReason.DIVERGED
         }
-        return (item.attempt, item.generation) in diverged and is_cured(
+        return (item.attempt, item.generation) in diverged_generations and is_cured(
             EventReason.DIVERGED, job, warnings
         )
     return item.reason in CURED_BY and is_cured(item.reason, job, warnings)

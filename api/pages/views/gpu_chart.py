@@ -26,27 +26,29 @@ def build_gpu_chart(history: Sequence[GpuSample], since: float, now: float) -> L
     ]
     if not samples:
         return None
-    first = samples[0].at
-    labels = dict(choose_time_ticks(AxisScale(first, max(samples[-1].at, first + 1))))
-    time = ChartAxis(
-        "Time", lambda at: labels.get(at) or formats.when(at, now, seconds=True), ticks=list(labels)
+    first_at = samples[0].at
+    tick_labels = dict(choose_time_ticks(AxisScale(first_at, max(samples[-1].at, first_at + 1))))
+    time_axis = ChartAxis(
+        "Time",
+        lambda at: tick_labels.get(at) or formats.when(at, now, seconds=True),
+        ticks=list(tick_labels),
     )
     use = _build_points([(sample.at, sample.busy) for sample in samples])
     memory = _build_points([(sample.at, sample.memory) for sample in samples])
     return LineChart(
         "GPU use and memory",
-        time,
+        time_axis,
         PERCENT,
         [ChartSeries("Use", use), ChartSeries("Memory", memory)],
     )
 
 
 def _build_points(readings: Sequence[tuple[float, PercentRange | None]]) -> list[ChartPoint]:
-    """Break the line where nothing was measured."""
-    newest = readings[-1][0]
+    """Convert (Unix time, percentages) pairs to points, with gaps where nothing was measured."""
+    newest_at, _ = readings[-1]
     points: list[ChartPoint] = []
     for at, percents in readings:
-        if points and is_gap(points[-1].x, at, newest):
+        if points and is_gap(points[-1].x, at, newest_at):
             points.append(ChartPoint((points[-1].x + at) / 2, None))
         points.append(ChartPoint(at, *percents) if percents else ChartPoint(at, None))
     return points

@@ -43,15 +43,17 @@ def build_headline(
     job: Job, totals: LedgerTotals, forecast: CostForecast, ranks: Sequence[RankReport], now: float
 ) -> JobHeadline:
     recent = job.pace.recent
-    step_s = recent.stepping_s / recent.steps if recent.steps > 0 else None
-    quiet_s = now - max((rank.step_at for rank in ranks if rank.step_at), default=now)
+    step_s = recent.stepping_s / recent.steps if recent.steps > 0 else 0
+    last_step_at = max((rank.step_at for rank in ranks if rank.step_at), default=now)
+    quiet_s = now - last_step_at
+    is_unusually_quiet = job.state is JobState.RUNNING and quiet_s > max(
+        QUIET_S, QUIET_STEPS * step_s
+    )
     return JobHeadline(
         starts_at=estimated_start(job, now),
         ends_at=estimate_stop_time(job, forecast, now),
         speed=format_speed(job.pace.steps_per_second),
-        quiet_s=quiet_s
-        if job.state is JobState.RUNNING and quiet_s > max(QUIET_S, QUIET_STEPS * (step_s or 0))
-        else None,
+        quiet_s=quiet_s if is_unusually_quiet else None,
         final_cost=forecast.cost,
         cost_stop=forecast.stop,
         lost_s=sum(totals.seconds.get(bucket, 0.0) for bucket in FAILURES),

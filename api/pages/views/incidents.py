@@ -104,9 +104,8 @@ class IncidentView:
     @property
     def href(self) -> str:
         attempt, generation, number = self.record.key
-        return f"/jobs/{self.record.job_id}/incidents/{attempt}/{generation}" + (
-            f"?number={number}" if number else ""
-        )
+        path = f"/jobs/{self.record.job_id}/incidents/{attempt}/{generation}"
+        return f"{path}?number={number}" if number else path
 
     @property
     def title(self) -> str:
@@ -119,23 +118,36 @@ class IncidentView:
 
     @property
     def shape(self) -> str:
-        return "drill" if self.record.drill else ACTIONS[self.record.action][0]
+        """The symbol of the incident on the timeline."""
+        if self.record.drill:
+            return "drill"
+        shape, _ = ACTIONS[self.record.action]
+        return shape
 
     @property
     def response(self) -> str:
-        return ACTIONS[self.record.action][1]
+        """What KeepStep did about the failure, such as "Restart in place"."""
+        _, words = ACTIONS[self.record.action]
+        return words
 
     @property
     def source(self) -> str:
+        """Where the restored state came from."""
         return SOURCES[self.record.restored_from]
 
     @property
     def kind(self) -> str:
-        return CLASSES[self.record.kind][0]
+        """The name of the failure's class, such as "Infrastructure"."""
+        name, _ = CLASSES[self.record.kind]
+        return name
 
     @property
     def next_step(self) -> str:
-        return "" if self.record.drill else CLASSES[self.record.kind][1]
+        """What the user should do about the failure. A drill needs nothing."""
+        if self.record.drill:
+            return ""
+        _, next_step = CLASSES[self.record.kind]
+        return next_step
 
     @property
     def advice(self) -> str:
@@ -143,51 +155,55 @@ class IncidentView:
 
     @property
     def phases(self) -> list[RecoveryPhaseRow]:
-        phases: list[RecoveryPhaseRow] = []
-        for name, words in PHASES.items():
-            if name in self.record.phases_ms and (
-                name != "first_step" or self.record.recovery_seconds is not None
-            ):
-                phases.append(
-                    RecoveryPhaseRow(
-                        *words, sum(phase.ms for phase in phases), self.record.phases_ms[name]
-                    )
-                )
-        return phases
+        """The measured phases of the recovery. Each starts where the previous one ends."""
+        has_recovered = self.record.recovery_seconds is not None
+        rows: list[RecoveryPhaseRow] = []
+        for phase, (name, color, result) in PHASES.items():
+            if phase not in self.record.phases_ms:
+                continue
+            if phase == "first_step" and not has_recovered:  # its text says that training continues
+                continue
+            start_ms = sum(row.ms for row in rows)
+            rows.append(
+                RecoveryPhaseRow(name, color, result, start_ms, self.record.phases_ms[phase])
+            )
+        return rows
 
     @property
     def stacks(self) -> list[tuple[list[int], str]]:
         """Return each distinct stack with its ranks: first the blamed rank's, then the rarest."""
-        alike = defaultdict[str, list[int]](list)
-        for rank, text in sorted(
-            self.record.stacks.items(),
-            key=lambda item: (item[0] != self.record.blamed_rank, item[0]),
-        ):
-            alike[re.sub(r"process \d+", "", text)].append(rank)
+        blamed_rank = self.record.blamed_rank
+        blamed_first = sorted(self.record.stacks, key=lambda rank: (rank != blamed_rank, rank))
+        ranks_by_stack = defaultdict[str, list[int]](list)
+        for rank in blamed_first:
+            stack_without_pid = re.sub(r"process \d+", "", self.record.stacks[rank])
+            ranks_by_stack[stack_without_pid].append(rank)
         groups = sorted(
-            alike.values(), key=lambda ranks: (ranks[0] != self.record.blamed_rank, len(ranks))
+            ranks_by_stack.values(), key=lambda ranks: (blamed_rank not in ranks, len(ranks))
         )
         return [(ranks, self.record.stacks[ranks[0]]) for ranks in groups]
 
 
 def find_most_blamed_node(incidents: Sequence[Incident]) -> tuple[str, int] | None:
-    """Return the node with the most infrastructure failures and their number, if it has several,
-    and at least half of them.
+    """Return the node with the most infrastructure failures, and how many it has.
+
+    Return None unless it has several, and at least half of all.
     """
-    names = [
-        each.blamed_node_name
-        for each in incidents
-        if each.kind is FailureClass.INFRASTRUCTURE and not each.drill
+    blamed_nodes = [
+        incident.blamed_node_name
+        for incident in incidents
+        if incident.kind is FailureClass.INFRASTRUCTURE and not incident.drill
     ]
-    most = Counter(filter(None, names)).most_common(1)
-    return most[0] if most and most[0][1] >= max(2, len(names) / 2) else None
+    counts = Counter(name for name in blamed_nodes if name)
+    if not counts:
+        return None
+    [(node, count)] = counts.most_common(1)
+    return (node, count) if count >= max(2, len(blamed_nodes) / 2) else None
 
 
 def find_longest_recovery(incidents: Sequence[Incident]) -> IncidentView | None:
     """Return the longest recovery, if there are several."""
     recovered = [each for each in incidents if each.recovery_seconds is not None]
-    return (
-        IncidentView(max(recovered, key=lambda each: each.recovery_seconds or 0))
-        if recovered[1:]
-        else None
-    )
+    if len(recovered) < 2:
+        return None
+    return IncidentView(max(recovered, key=lambda each: each.recovery_seconds or 0))

@@ -22,11 +22,9 @@ ORDER = (JobVerb.SUSPEND, JobVerb.RESUME, JobVerb.RETRY, JobVerb.CANCEL, JobVerb
 
 def list_job_actions(job: Job) -> list[str]:
     """Return the actions that would change the job now."""
-    trains = (
-        job.state is JobState.RUNNING
-        and job.desired is DesiredJobState.RUN
-        and job.set_state is None
-    )
-    return ["drill"] * trains + [
-        str(verb) for verb in ORDER if find_verb_effect(verb, job) is VerbEffect.DOES
-    ]
+    actions = [str(verb) for verb in ORDER if find_verb_effect(verb, job) is VerbEffect.DOES]
+    is_experiment = job.set_state is not None
+    keeps_running = job.state is JobState.RUNNING and job.desired is DesiredJobState.RUN
+    if keeps_running and not is_experiment:
+        return ["drill", *actions]
+    return actions

@@ -26,9 +26,10 @@ FIRST_WORD = re.compile(r"^[a-z]+(?=[ :,]|$)")  # not a field or a file, whose c
 
 @dataclass(frozen=True)
 class JobRow:
-    """One row of the job list.
+    """One row of the job list. Texts are empty if there is nothing to say.
 
-    Texts are empty if there is nothing to say. ``ends_at``: an estimate in Unix seconds.
+    ``rail``: the progress bar, as SVG. ``why``: explains the job's state. ``ends_at``: an estimate
+    in Unix seconds.
     """
 
     job: Job
@@ -50,24 +51,22 @@ def build_job_row(
     now: float,
 ) -> JobRow:
     goal = job.spec.success.steps
-    picture = (
-        draw_progress_bar(job.step, goal, incident_steps)
-        if goal and job.step is not None and not job.state.final
-        else ""
-    )
-    pace = format_speed(steps_per_second(job))
-    kind = f"{job.kind.capitalize()}, each job " * (job.set_state is not None)
-    ends_at = estimate_stop_time(job, forecast, now)
+    progress_bar = ""
+    if goal and job.step is not None and not job.state.final:
+        progress_bar = draw_progress_bar(job.step, goal, incident_steps)
+    size = describe_size(job.spec.resources)
+    if job.set_state is not None:  # it is a sweep or a study
+        size = f"{job.kind.capitalize()}, each job {size}"
     return JobRow(
-        job,
-        totals,
-        kind + describe_size(job.spec.resources),
-        picture,
-        describe_progress(job),
-        pace,
-        explain_state(job, now),
-        ends_at,
-        forecast.stop,
+        job=job,
+        totals=totals,
+        size=size,
+        rail=progress_bar,
+        progress=describe_progress(job),
+        speed=format_speed(steps_per_second(job)),
+        why=explain_state(job, now),
+        ends_at=estimate_stop_time(job, forecast, now),
+        cost_stop=forecast.stop,
     )
 
 
@@ -88,26 +87,27 @@ def describe_progress(job: Job) -> str:
 
 
 def explain_state(job: Job, now: float) -> str:
-    """Explain the job's state, unless state and progress say it all."""
-    if (
-        job.state in (JobState.SUCCEEDED, JobState.CANCELLED)
-        and job.set_state is None
-        and job.reason != Reason.PARENT_ENDED
-    ):
-        return ""
-    if (
-        job.set_state is None
-        and job.state is JobState.RUNNING
+    """Explain the job's state in sentences. Return "" if state and progress say it all."""
+    is_experiment = job.set_state is not None
+    ended_as_asked = (
+        job.state in (JobState.SUCCEEDED, JobState.CANCELLED) and job.reason != Reason.PARENT_ENDED
+    )
+    runs_normally = (
+        job.state is JobState.RUNNING
         and job.desired is DesiredJobState.RUN
         and job.unreachable_since is None
-    ):
+    )
+    if ended_as_asked and not is_experiment:
+        return ""
+    if runs_normally and not is_experiment:
         return "It has reported no steps." if job.step is None else ""
-    parts = job.message.split("; ")
+    clauses = job.message.split("; ")
     start = estimated_start(job, now)
     if start is not None:
-        parts.append(f"likely to start {ago(start, now) if start > now + 1 else 'now'}")
-    return " ".join(
-        FIRST_WORD.sub(lambda word: word[0].capitalize(), part).removesuffix(".") + "."
-        for part in parts
-        if part
-    )
+        clauses.append(f"likely to start {ago(start, now) if start > now + 1 else 'now'}")
+    return " ".join(_format_as_sentence(clause) for clause in clauses if clause)
+
+
+def _format_as_sentence(clause: str) -> str:
+    capitalized = FIRST_WORD.sub(lambda word: word[0].capitalize(), clause)
+    return capitalized.removesuffix(".") + "."

@@ -12,7 +12,7 @@ from markupsafe import escape
 from orchestrator.adapters.storage.log_search import LogSearchResult
 
 MAX_BYTES = 90_000  # of HTML, so that the page stays below 100 kB
-# Of the markup around the text.
+# The size of the markup around a line, around a match, and for a generation's heading.
 LINE_BYTES = 14
 MATCH_BYTES = 13
 HEADING_BYTES = 60
@@ -33,7 +33,7 @@ class LogRow:
     after: str
 
 
-def build_log_rows(found: LogSearchResult, search: str) -> list[LogRow]:
+def build_log_rows(result: LogSearchResult, search: str) -> list[LogRow]:
     """Return the newest lines that fit on a page, in time order.
 
     Without times, each rank's lines stay together. Rank 0 then comes last, because most scripts
@@ -41,19 +41,23 @@ def build_log_rows(found: LogSearchResult, search: str) -> list[LogRow]:
     """
     pattern = re.compile(re.escape(search), re.IGNORECASE)
     kept = list[LogRow]()
-    size = 0
-    for line in found.lines:
+    page_bytes = 0
+    for line in result.lines:
         text = UNPRINTABLE.sub("", line.text)
-        size += len(escape(text).encode()) + LINE_BYTES + MATCH_BYTES * bool(search)
-        size += HEADING_BYTES * (not kept or kept[-1].generation != line.generation)
-        if size > MAX_BYTES:
+        page_bytes += len(escape(text).encode()) + LINE_BYTES
+        if search:
+            page_bytes += MATCH_BYTES
+        if not kept or kept[-1].generation != line.generation:
+            page_bytes += HEADING_BYTES
+        if page_bytes > MAX_BYTES:
             break
         match = pattern.search(text)
         start, end = match.span() if match else (0, 0)
         kept.append(
             LogRow(line.generation, line.rank, line.at, text[:start], text[start:end], text[end:])
         )
-    kept.reverse()
+    kept.reverse()  # the search has returned the newest first
     by_rank = groupby(sorted(kept, key=lambda row: -row.rank), lambda row: row.rank)
-    # A clock may jump back, so no sort.
-    return [*heapq.merge(*([*own] for _, own in by_rank), key=lambda row: (row.generation, row.at))]
+    rows_of_ranks = [list(rows) for _, rows in by_rank]
+    # Merge instead of sorting, so that a rank's lines keep their order if its clock jumps back.
+    return list(heapq.merge(*rows_of_ranks, key=lambda row: (row.generation, row.at)))

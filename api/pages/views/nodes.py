@@ -65,17 +65,18 @@ class NodeRow:
 
 
 def rate_urgency(record: NodeRecord) -> NodeUrgency:
-    has_problem = any(
-        condition.action is not HealthAction.RECORD for condition in record.reported + record.found
-    )
-    if (
-        not record.reachable
-        or record.automatic
-        or record.lacks_storage
-        or (has_problem and record.faults)
-    ):
+    """Return how urgently a person should look at the node."""
+    conditions = record.reported + record.found
+    has_problem = any(condition.action is not HealthAction.RECORD for condition in conditions)
+    if not record.reachable or record.lacks_storage:
         return NodeUrgency.NEEDS_YOU
-    return NodeUrgency.NOTABLE if has_problem or record.cordon else NodeUrgency.FINE
+    if record.automatic:  # KeepStep itself has cordoned it
+        return NodeUrgency.NEEDS_YOU
+    if has_problem and record.faults:
+        return NodeUrgency.NEEDS_YOU
+    if has_problem or record.cordon:
+        return NodeUrgency.NOTABLE
+    return NodeUrgency.FINE
 
 
 def matches_search(record: NodeRecord, text: str) -> bool:
@@ -86,25 +87,31 @@ def matches_search(record: NodeRecord, text: str) -> bool:
 
 
 def summarize_capacity(records: Sequence[NodeRecord]) -> CapacitySummary:
-    """Count what jobs hold and what is left. A part of a CPU counts as a whole one."""
+    """Count each node's GPUs by their use, or its CPUs if the cluster has no GPU.
+
+    A CPU that is partly held counts as used.
+    """
     on_gpus = any(node.gpus for record in records for node in record.workers)
     nodes = {}
     total = Counter[str]()
     for record in records:
         size = sum(int(node.gpus if on_gpus else node.cpus) for node in record.workers)
         idle = sum(int(node.free_gpus if on_gpus else node.free_cpus) for node in record.workers)
-        if size:
-            nodes[record.name] = (
-                {"used": size - idle, "free" if record.takes_jobs else "sick": idle}
-                if record.reachable
-                else {"none": size}
-            )
-            for use, count in nodes[record.name].items():
-                total[use] += count
+        if not size:
+            continue
+        if not record.reachable:
+            nodes[record.name] = {"none": size}
+        elif record.takes_jobs:
+            nodes[record.name] = {"used": size - idle, "free": idle}
+        else:
+            nodes[record.name] = {"used": size - idle, "sick": idle}
+        for use, count in nodes[record.name].items():
+            total[use] += count
     return CapacitySummary("GPU" if on_gpus else "CPU", nodes, total)
 
 
 def shade_cell(percent: float | None) -> HeatMapCell:
+    """Return the heat map's cell for a utilization: the higher, the darker."""
     if percent is None or not math.isfinite(percent):
         return HeatMapCell("blank", "\N{EN DASH}")
     return HeatMapCell(f"u{bisect_right(SHADES, percent)}", f"{percent:.0f}")
@@ -112,24 +119,27 @@ def shade_cell(percent: float | None) -> HeatMapCell:
 
 def build_gpu_cells(record: NodeRecord, usage: Usage) -> dict[int, HeatMapCell]:
     """Return a cell for each GPU that Ray or the monitor knows, by index."""
-    busy = dict.fromkeys(range(sum(node.gpus for node in record.workers))) | {
-        gpu.index: gpu.busy_percent for gpu in usage.gpus
+    gpu_count = sum(node.gpus for node in record.workers)
+    busy_percents: dict[int, float | None] = dict.fromkeys(range(gpu_count))
+    for gpu in usage.gpus:
+        busy_percents[gpu.index] = gpu.busy_percent
+    # The worst condition comes first, so in reverse it overwrites the others of its GPU.
+    worst_actions = {
+        condition.subject: condition.action for condition in reversed(record.conditions)
     }
-    worst = {condition.subject: condition.action for condition in reversed(record.conditions)}
     return {
-        index: _mark_cell(shade_cell(busy[index]), worst.get(f"GPU {index}"))
-        for index in sorted(busy)
+        index: _mark_cell(shade_cell(busy_percents[index]), worst_actions.get(f"GPU {index}"))
+        for index in sorted(busy_percents)
     }
 
 
 def _mark_cell(cell: HeatMapCell, action: HealthAction | None) -> HeatMapCell:
+    """Mark a GPU's cell as warned or faulty, by the ``action`` of its worst condition."""
     if action is None or action is HealthAction.RECORD:
         return cell
-    return (
-        HeatMapCell("u4 hot", f"{cell.text}!")
-        if action is HealthAction.WARN
-        else HeatMapCell("gone", "fault")
-    )
+    if action is HealthAction.WARN:
+        return HeatMapCell("u4 hot", f"{cell.text}!")
+    return HeatMapCell("gone", "fault")
 
 
 def node_page_path(record: NodeRecord) -> str:
@@ -157,13 +167,14 @@ def list_node_actions(record: NodeRecord) -> list[str]:
 
 
 def split_remedy(view: NodeView) -> list[tuple[str, str]]:
-    """Split what to do into pairs of a text and the action that follows it, so that links can
-    replace commands.
+    """Split the node's advice at its `keepstep node` commands, so that links can replace them.
 
-    The last has no action.
+    Each pair is (text, the action of the command after it). In the last pair, the action is "".
     """
     pieces = COMMAND.split(view.advice.remedy) if view.advice.remedy else []
-    return list(zip_longest(pieces[::2], pieces[1::2], fillvalue=""))
+    texts = pieces[::2]
+    actions = pieces[1::2]  # re.split puts what the pattern captures between the texts
+    return list(zip_longest(texts, actions, fillvalue=""))
 
 
 def build_node_row(view: NodeView, usage: Usage | None) -> NodeRow:

@@ -69,10 +69,10 @@ class RankRow(NamedTuple):
 
 def split_held_time(totals: LedgerTotals) -> list[TimeShareRow]:
     """Return what the job did while it held nodes. The shares add up to 1."""
-    found = []
+    rows = []
     for color, (name, buckets) in USES.items():
         seconds = sum(totals.seconds.get(bucket, 0.0) for bucket in buckets)
-        found.append(
+        rows.append(
             TimeShareRow(
                 color,
                 name[0].upper() + name[1:],
@@ -81,47 +81,49 @@ def split_held_time(totals: LedgerTotals) -> list[TimeShareRow]:
                 totals.basis.share(buckets),
             )
         )
-    return [use for use in found if use.share]
+    return [row for row in rows if row.share]
 
 
 def _name_buckets(buckets: Sequence[Bucket], totals: LedgerTotals) -> str:
-    """Name the rows of `keepstep usage JOB` that share a color."""
-    return (
-        "; ".join(BUCKETS[bucket] for bucket in buckets if totals.basis.share([bucket]))
-        if len(buckets) > 1
-        else ""
-    )
+    """List the rows of `keepstep usage JOB` that a color combines; "" if it has only one."""
+    if len(buckets) <= 1:
+        return ""
+    return "; ".join(BUCKETS[bucket] for bucket in buckets if totals.basis.share([bucket]))
 
 
 def build_rank_rows(ranks: Sequence[RankReport]) -> list[RankRow]:
-    work = {rank.rank: step.own_work for rank in ranks if (step := mean_step(rank.recent_times))}
-    usual = median_low(work.values()) if len(work) > 1 else 0
-    rows = [
-        RankRow(
-            rank,
-            work.get(rank.rank),
-            work[rank.rank] / usual - 1 if usual and rank.rank in work else None,
-        )
-        for rank in ranks
-    ]
+    """Compare each rank's own work per step with the median of all ranks."""
+    work_s_by_rank = {}
+    for report in ranks:
+        step = mean_step(report.recent_times)
+        if step:
+            work_s_by_rank[report.rank] = step.own_work
+    # A single rank has nothing to be compared with.
+    median_s = median_low(work_s_by_rank.values()) if len(work_s_by_rank) > 1 else 0
+    rows = []
+    for report in ranks:
+        work_s = work_s_by_rank.get(report.rank)
+        deviation = work_s / median_s - 1 if median_s and work_s is not None else None
+        rows.append(RankRow(report, work_s, deviation))
     return sorted(rows, key=lambda row: row.report.rank)
 
 
 def pick_notable_ranks(rows: Sequence[RankRow], limit: int) -> Sequence[RankRow]:
     """Return all rows if they fit. Else prefer failed ranks, then slow ones."""
-    return (
-        rows
-        if len(rows) <= limit
-        else sorted(rows, key=lambda row: (not has_failed(row.report), -(row.own_work or 0)))[
-            :limit
-        ]
-    )
+    if len(rows) <= limit:
+        return rows
+    worst_first = sorted(rows, key=lambda row: (not has_failed(row.report), -(row.own_work or 0)))
+    return worst_first[:limit]
 
 
 def describe_rank_state(
     rank: RankReport, attempt_ended: bool, unreachable: bool
 ) -> tuple[str, str]:
-    """Return the shape and the word. The last report of a lost rank still says that it trains."""
+    """Return the symbol and the label that show a rank's state.
+
+    The last report of a lost rank still says that it trains, so ``attempt_ended`` and
+    ``unreachable`` overrule its phase.
+    """
     if has_failed(rank):
         return (
             "failed",

@@ -32,16 +32,17 @@ STAND_IN = "?"  # lets a secret that a retry keeps pass validation
 
 
 def format_spec(spec: JobSpec) -> str:
-    """Return the fields that differ from their defaults, with null for secrets and for variables
-    that look like secrets.
+    """Return the spec as YAML for the form, with only the fields that differ from their defaults.
+
+    Secrets, and variables that look like secrets, are null.
     """
-    fields = split_secret_values(spec)[0].model_dump(
-        mode="json", exclude_defaults=True, exclude={"left_out"}
-    )
-    given = spec.resources.model_dump(include=set(FOLLOW_GPUS), exclude_unset=True)
-    if given:
-        fields["resources"] = fields.get("resources", {}) | given
-    if spec.needs_strategy:
+    public_spec, _ = split_secret_values(spec)
+    fields = public_spec.model_dump(mode="json", exclude_defaults=True, exclude={"left_out"})
+    # If these are left out, KeepStep chooses them. So keep them even if they equal the default.
+    explicit_resources = spec.resources.model_dump(include=set(FOLLOW_GPUS), exclude_unset=True)
+    if explicit_resources:
+        fields["resources"] = fields.get("resources", {}) | explicit_resources
+    if spec.needs_strategy:  # the user has not chosen one
         del fields["strategy"]
     if spec.env:
         fields["env"] |= dict.fromkeys(find_secrets(spec.env))
@@ -57,13 +58,18 @@ def parse_spec(text: str, bundle: str, parent: JobSpec | None) -> JobSpec:
     retry of ``parent``, a null variable gets its old value. A null secret stays null, which keeps
     its old value too.
     """
-    fields = job_file.parse_job_file(text, "job spec") | ({"bundle": bundle} if bundle else {})
-    if fields.pop("working_dir", None) is not None and fields.get("bundle") is None:
+    fields = dict(job_file.parse_job_file(text, "job spec"))
+    if bundle:
+        fields["bundle"] = bundle
+    working_dir = fields.pop("working_dir", None)
+    if working_dir is not None and fields.get("bundle") is None:
         raise InvalidSpecError(FieldError("working_dir", NO_CODE))
     _fill_nulls(fields, "env", parent.env if parent else {})
-    kept = _fill_nulls(fields, "secrets", dict.fromkeys(parent.secrets if parent else (), STAND_IN))
+    # A null secret would fail validation. So it gets a stand-in, and becomes null again afterward.
+    stand_ins = dict.fromkeys(parent.secrets if parent else (), STAND_IN)
+    kept_secrets = _fill_nulls(fields, "secrets", stand_ins)
     spec = validate_spec(fields)
-    return spec.model_copy(update={"secrets": spec.secrets | dict.fromkeys(kept)})
+    return spec.model_copy(update={"secrets": spec.secrets | dict.fromkeys(kept_secrets)})
 
 
 def _fill_nulls(fields: dict[str, Any], key: str, old: dict[str, str]) -> list[str]:
@@ -72,7 +78,7 @@ def _fill_nulls(fields: dict[str, Any], key: str, old: dict[str, str]) -> list[s
     if not isinstance(section, dict):
         return []
     names = [name for name in old if section.get(name, "") is None]
-    # A copy, or a YAML alias would show the values in another field.
+    # Change a copy, or a YAML alias would show the values in another field.
     fields[key] = section | {name: old[name] for name in names}
     return names
 
@@ -88,12 +94,16 @@ def diff_specs(parent: JobSpec, edited: JobSpec) -> dict[str, Any]:
 
 
 def _flatten_spec(spec: JobSpec) -> dict[str, Any]:
+    """Return the spec's fields by dotted names, such as "resources.nodes"."""
     flat: dict[str, Any] = {}
     for name, value in dump_spec(spec).items():
-        if name != "left_out":  # not in the form
-            flat |= (
-                {f"{name}.{inner}": item for inner, item in value.items()}
-                if isinstance(value, dict)
-                else {name: value}
-            )
-    return flat | {f"resources.{name}": None for name in spec.resources.left_open}
+        if name == "left_out":  # the form does not show it
+            continue
+        if isinstance(value, dict):
+            for inner_name, inner_value in value.items():
+                flat[f"{name}.{inner_name}"] = inner_value
+        else:
+            flat[name] = value
+    for name in spec.resources.left_open:  # KeepStep chooses these
+        flat[f"resources.{name}"] = None
+    return flat

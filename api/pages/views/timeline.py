@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
+from typing import NamedTuple
 
 from markupsafe import escape
 
@@ -26,10 +27,16 @@ RECENT = {
     "1h": ("1 h", 3600),
     "10min": ("10 min", 600),
 }
-# Of HTML: the menu of metrics, and the markup around each name.
-MENU_BYTES = 40_000
-OPTION_BYTES = 26
+MENU_BYTES = 40_000  # the most HTML that the menu of metrics may have
+OPTION_BYTES = 26  # the markup around each name in it
 MARGIN = 0.05  # of the range, before the last incident
+
+
+class TimeRange(NamedTuple):
+    """A part of a job's run that the reader can zoom in on."""
+
+    label: str
+    axis: AxisScale
 
 
 @dataclass(frozen=True)
@@ -46,13 +53,16 @@ class TimelineCurve:
 
     @property
     def menu(self) -> list[str]:
-        """Return the names that fit on a page.
+        """The metric names that the menu offers: as many as fit into ``MENU_BYTES``.
 
         The longest are left out, but never the chosen one.
         """
         names = sorted(self.names, key=lambda name: (name != self.name, len(name)))
-        sizes = accumulate(2 * len(escape(name).encode()) + OPTION_BYTES for name in names)
-        return sorted(name for name, size in zip(names, sizes, strict=True) if size <= MENU_BYTES)
+        # Each option has its name twice: as its value and as its text.
+        running_bytes = accumulate(2 * len(escape(name).encode()) + OPTION_BYTES for name in names)
+        return sorted(
+            name for name, size in zip(names, running_bytes, strict=True) if size <= MENU_BYTES
+        )
 
 
 def choose_main_metric(names: Collection[str]) -> str | None:
@@ -71,26 +81,22 @@ def choose_main_metric(names: Collection[str]) -> str | None:
 
 def list_time_ranges(
     job: Job, attempts: Sequence[Attempt], incidents: Sequence[Incident], now: float
-) -> dict[str, tuple[str, AxisScale]]:
-    """Return the label and the time axis of each range that differs from the whole run."""
+) -> dict[str, TimeRange]:
+    """Return the time ranges that the timeline offers, by their keys in the URL."""
     start = attempts[0].created_at
-    end = max(
-        start + 0.001,
-        job.ended_at or (job.suspended_at if job.state is JobState.SUSPENDED else None) or now,
-    )
-    found = {"all": ("Whole run", AxisScale(start, end))}
-    found |= {
-        key: (label, AxisScale(end - seconds, end))
-        for key, (label, seconds) in RECENT.items()
-        if seconds < end - start
-    }
-    if (
-        incidents
-        and (at := incidents[-1].at) < end
-        and (incidents[-1].recovered_at or not job.state.final)
-    ):
-        found["incident"] = ("Since the last incident", AxisScale(at - MARGIN * (end - at), end))
-    return found
+    suspended_at = job.suspended_at if job.state is JobState.SUSPENDED else None
+    end = max(start + 0.001, job.ended_at or suspended_at or now)  # the axis must not be empty
+    ranges = {"all": TimeRange("Whole run", AxisScale(start, end))}
+    for key, (label, seconds) in RECENT.items():
+        if seconds < end - start:
+            ranges[key] = TimeRange(label, AxisScale(end - seconds, end))
+    if incidents:
+        last = incidents[-1]
+        has_ended_job = job.state.final and not last.recovered_at
+        if last.at < end and not has_ended_job:
+            axis = AxisScale(last.at - MARGIN * (end - last.at), end)
+            ranges["incident"] = TimeRange("Since the last incident", axis)
+    return ranges
 
 
 def build_timeline(
@@ -101,20 +107,20 @@ def build_timeline(
     curve: TimelineCurve,
     now: float,
 ) -> JobTimeline:
+    """Collect what happened within ``axis``. A span that has not ended reaches the right edge."""
     spans = {
         attempt.number: (attempt.created_at, attempt.ended_at or axis.high) for attempt in attempts
     }
-    gaps = zip(
-        [end for _, end in spans.values()],
-        [*(attempt.created_at for attempt in attempts[1:]), axis.high],
-        strict=True,
-    )
+    # The job waits from the end of each attempt to the creation of the next.
+    attempt_ends = [end for _, end in spans.values()]
+    next_starts = [*(attempt.created_at for attempt in attempts[1:]), axis.high]
+    gaps = zip(attempt_ends, next_starts, strict=True)
     starts = [(each.created_at, each.started_at or each.ended_at or axis.high) for each in attempts]
     recoveries = [(each.at, each.recovered_at or axis.high) for each in incidents]
     saves = [each for each in checkpoints if each.committed_at >= axis.low]
     return JobTimeline(
         axis,
-        attempts={number: span for number, span in spans.items() if span[1] > axis.low},
+        attempts={number: (start, end) for number, (start, end) in spans.items() if end > axis.low},
         waits=[gap for gap in gaps if _is_visible(axis, *gap)],
         starts=[span for span in starts if _is_visible(axis, *span)],
         recoveries=[span for span in recoveries if _is_visible(axis, *span)],
@@ -126,19 +132,16 @@ def build_timeline(
 
 
 def _is_visible(axis: AxisScale, start: float, end: float) -> bool:
+    """Return whether a span is wide enough to see: more than 0.2 % of the axis."""
     return axis.share(end) - axis.share(start) > 0.002
 
 
 def _build_marker(incident: Incident, now: float) -> IncidentMarker:
     view = IncidentView(incident)
     seconds = incident.recovery_seconds
-    text = f"{formats.when(incident.at, now)}: {view.title}." + (
-        "" if seconds is None else f" Back after {formats.duration(seconds)}."
-    )
-    return IncidentMarker(
-        incident.at,
-        view.shape,
-        view.href,
-        text,
-        float("inf") if incident.recovered_at is None else seconds or 0.0,
-    )
+    text = f"{formats.when(incident.at, now)}: {view.title}."
+    if seconds is not None:
+        text += f" Back after {formats.duration(seconds)}."
+    # Of overlapping markers, the longest outage is drawn.
+    weight = float("inf") if incident.recovered_at is None else seconds or 0.0
+    return IncidentMarker(incident.at, view.shape, view.href, text, weight)

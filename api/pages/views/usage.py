@@ -18,7 +18,6 @@ from keepstep.common.formatting.ledger_buckets import OVERHEAD
 from keepstep.common.formatting.units import format_amount
 from orchestrator.core.ledger.idle_gpus import IdleGpuReport, IdleGpuTime
 from orchestrator.core.ledger.totals import FAILURES, WASTES, LedgerTotals
-from orchestrator.core.model.periods import BucketAmounts
 from orchestrator.services.jobs.results.costs import UsageSubtotal
 from workers.contract.timesheet import Bucket
 
@@ -51,7 +50,7 @@ class UsageShare(NamedTuple):
 
 @dataclass(frozen=True)
 class UsageUnit:
-    """A currency, GPU hours or CPU hours."""
+    """The unit of all amounts on the usage page: a currency, GPU hours or CPU hours."""
 
     name: str
 
@@ -59,20 +58,15 @@ class UsageUnit:
     def is_money(self) -> bool:
         return self.name not in (GPU_HOURS, CPU_HOURS)
 
-    def _amounts(self, totals: LedgerTotals) -> BucketAmounts:
-        return {GPU_HOURS: totals.gpu_hours, CPU_HOURS: totals.cpu_hours}.get(
-            self.name, totals.costs
-        )
-
     def amount(self, totals: LedgerTotals, buckets: Iterable[Bucket] = Bucket) -> float | None:
         """Return the sum of ``buckets`` in this unit; None if all prices are missing."""
-        return (
-            totals.cost(buckets)
-            if self.is_money
-            else sum(self._amounts(totals).get(bucket, 0.0) for bucket in buckets)
-        )
+        if self.is_money:
+            return totals.cost(buckets)
+        hours = totals.gpu_hours if self.name == GPU_HOURS else totals.cpu_hours
+        return sum(hours.get(bucket, 0.0) for bucket in buckets)
 
     def lost(self, totals: LedgerTotals) -> float | None:
+        """Return what was lost to failures."""
         return self.amount(totals, FAILURES)
 
     def overhead(self, totals: LedgerTotals) -> float | None:
@@ -80,25 +74,21 @@ class UsageUnit:
         return self.amount(totals, map(Bucket, OVERHEAD))
 
     def idle(self, idle: IdleGpuTime | None) -> float | None:
-        return (
-            None
-            if idle is None or self.name == CPU_HOURS
-            else idle.cost
-            if self.is_money
-            else idle.gpu_hours
-        )
+        """Return the idle time of GPUs in this unit; None if it is unknown in this unit."""
+        if idle is None or self.name == CPU_HOURS:
+            return None
+        return idle.cost if self.is_money else idle.gpu_hours
 
     def number(self, amount: float | None) -> str:
         """Format for a table whose heading names the unit."""
-        return (
-            "no price"
-            if amount is None
-            else formats.money(amount, self.name)
-            if self.is_money
-            else format_amount(amount)
-        )
+        if amount is None:
+            return "no price"
+        if self.is_money:
+            return formats.money(amount, self.name)
+        return format_amount(amount)
 
     def text(self, amount: float | None) -> str:
+        """Format an amount with its unit, for use in a sentence."""
         return self.number(amount) if self.is_money else f"{self.number(amount)} {self.name}"
 
     def parts(self, totals: LedgerTotals) -> list[UsageShare]:
@@ -117,7 +107,7 @@ class UsageUnit:
 
 
 def split_gpu_hours(idle: IdleGpuTime) -> list[UsageShare]:
-    """Split the cluster's GPU hours."""
+    """Split the cluster's GPU hours into held, idle and free, and idle and out of service."""
     parts = (
         ("compute", "Held by jobs", "", idle.capacity_gpu_hours - idle.gpu_hours),
         (
@@ -133,29 +123,34 @@ def split_gpu_hours(idle: IdleGpuTime) -> list[UsageShare]:
             idle.cordoned_gpu_hours,
         ),
     )
-    return [UsageShare(*part, part[-1] / idle.capacity_gpu_hours) for part in parts if part[-1] > 0]
+    return [
+        UsageShare(color, name, explanation, hours, share=hours / idle.capacity_gpu_hours)
+        for color, name, explanation, hours in parts
+        if hours > 0
+    ]
 
 
 def choose_unit(
     totals: LedgerTotals, idle: IdleGpuReport | None, currency: str | None
 ) -> UsageUnit:
     """Choose the unit for all amounts on the page. Prefer money, then GPU hours."""
-    if currency and (totals.costs or (idle and idle.total.cost is not None and not totals.held_s)):
+    no_job_ran = not totals.held_s
+    idle_time_has_price = idle is not None and idle.total.cost is not None
+    if currency and (totals.costs or (no_job_ran and idle_time_has_price)):
         return UsageUnit(currency)
-    return UsageUnit(
-        GPU_HOURS if any(totals.gpu_hours.values()) or not totals.held_s else CPU_HOURS
-    )
+    if any(totals.gpu_hours.values()) or no_job_ran:
+        return UsageUnit(GPU_HOURS)
+    return UsageUnit(CPU_HOURS)
 
 
 def waste_name(totals: LedgerTotals) -> str:
+    """Return the label of the largest kind of waste; "" if there is none."""
     waste = totals.largest_waste
-    return (
-        ""
-        if waste is None
-        else "No steps reported"
-        if waste.kind == Bucket.UNMEASURED
-        else WASTES[waste.kind][1]
-    )
+    if waste is None:
+        return ""
+    if waste.kind == Bucket.UNMEASURED:
+        return "No steps reported"
+    return WASTES[waste.kind][1]
 
 
 def list_periods(today: date) -> dict[str, tuple[date, date]]:
@@ -179,10 +174,10 @@ def fill_missing_days(
 ) -> list[UsageSubtotal]:
     """Add the days from ``first`` to ``last`` on which no job ran."""
     days = (str(first + timedelta(number)) for number in range((last - first).days + 1))
-    found = {day: UsageSubtotal(day, None, LedgerTotals()) for day in days} | {
-        group.key or "": group for group in groups
-    }
-    return [found[day] for day in sorted(found)]
+    by_day = {day: UsageSubtotal(day, None, LedgerTotals()) for day in days}
+    for group in groups:
+        by_day[group.key or ""] = group
+    return [by_day[day] for day in sorted(by_day)]
 
 
 def build_usage_chart(
@@ -199,10 +194,9 @@ def build_usage_chart(
     }
     if idle and idle.total.capacity_gpu_hours and unit.idle(idle.total) is not None:
         lines["Idle GPUs"] = [unit.idle(idle.days.get(day.key or "")) for day in days]
-    x = ChartAxis(
-        "Day (UTC)",
-        lambda x: format_day(date.fromordinal(int(x))),
-        xs[:: math.ceil(len(xs) / DAY_TICKS) or 1],
+    days_per_tick = max(1, math.ceil(len(xs) / DAY_TICKS))
+    x_axis = ChartAxis(
+        "Day (UTC)", lambda x: format_day(date.fromordinal(int(x))), ticks=xs[::days_per_tick]
     )
     series = [
         ChartSeries(name, [ChartPoint(x, y) for x, y in zip(xs, values, strict=True)])
@@ -210,7 +204,7 @@ def build_usage_chart(
     ]
     return LineChart(
         "Cost per day" if unit.is_money else "Usage per day",
-        x,
+        x_axis,
         ChartAxis(unit.name, unit.number, from_zero=True),
         series,
     )

@@ -41,12 +41,12 @@ def audit(
     Entries stay when their job or user is deleted. To record why you make a change, send the
     percent-encoded header `KeepStep-Reason` with it.
     """
-    found, following = here.audit(
+    entries, next_cursor = here.audit(
         drop_empty_filters(user=user, action=action, target=target, project=project),
         parse_time_param("from", since),
         limit,
         cursor,
     )
     return Page[schemas.AuditEntry](
-        items=[serialize_audit_entry(entry) for entry in found], next_cursor=following
+        items=[serialize_audit_entry(entry) for entry in entries], next_cursor=next_cursor
     )

@@ -60,15 +60,15 @@ async def put(here: ServerContext, request: Request, sha256: Sha256Param) -> Bun
     return BundleOut(bundle=sha256)
 
 
-def _store(here: UseCases, sha256: str, file: pathlib.Path) -> None:
-    with here.storage_quota.storing(sha256, file.stat().st_size):
-        here.bundles.put(sha256, file)
+def _store(use_cases: UseCases, sha256: str, file: pathlib.Path) -> None:
+    with use_cases.storage_quota.storing(sha256, file.stat().st_size):
+        use_cases.bundles.put(sha256, file)
 
 
 async def _receive(request: Request, file: IO[bytes]) -> None:
     """Write the body to a file without blocking a thread.
 
-    Stops once the bundle is too large; ``put`` then refuses it.
+    Stops once the bundle is too large; ``bundles.put`` then refuses it.
     """
     async for chunk in stream_body(request):
         await asyncio.to_thread(file.write, chunk)

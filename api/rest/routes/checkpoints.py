@@ -35,10 +35,12 @@ StepParam = Annotated[
 ]
 
 
-def _resolve(here: UseCases, ref: str, step: StepParam) -> tuple[str, int]:
+def _resolve_job_and_step(use_cases: UseCases, ref: str, step: StepParam) -> tuple[str, int]:
     """Return the job's id, and the step as a number."""
-    job = here.service.job(ref)
-    return job.id, here.checkpoints.latest_step(job) if step == "latest" else step
+    job = use_cases.service.job(ref)
+    if step == "latest":
+        return job.id, use_cases.checkpoints.latest_step(job)
+    return job.id, step
 
 
 @router.get("", summary="List a job's checkpoints")
@@ -49,16 +51,18 @@ def checkpoints(
 
     A sweep has those of its best member.
     """
-    items, following = here.queries.checkpoints(here.service.job(ref).results_id, limit, cursor)
+    items, next_cursor = here.queries.checkpoints(here.service.job(ref).results_id, limit, cursor)
     return Page[schemas.Checkpoint](
-        items=[serialize_checkpoint(record) for record in items], next_cursor=following
+        items=[serialize_checkpoint(record) for record in items], next_cursor=next_cursor
     )
 
 
 @router.get("/{step}", summary="Get a checkpoint")
 def checkpoint(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Checkpoint:
     """If a step has several checkpoints, all calls use the newest."""
-    return serialize_checkpoint(here.checkpoints.checkpoint(*_resolve(here, ref, step)))
+    return serialize_checkpoint(
+        here.checkpoints.checkpoint(*_resolve_job_and_step(here, ref, step))
+    )
 
 
 @router.post(
@@ -73,7 +77,9 @@ def verify(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Ch
     `problem` describes any damage. Jobs never start from a damaged
     checkpoint.
     """
-    return serialize_checkpoint(here.checkpoints.verify_checkpoint(*_resolve(here, ref, step)))
+    return serialize_checkpoint(
+        here.checkpoints.verify_checkpoint(*_resolve_job_and_step(here, ref, step))
+    )
 
 
 @router.post(
@@ -88,7 +94,7 @@ def pin(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Check
     Its job cannot be deleted either. Idempotent.
     """
     return serialize_checkpoint(
-        here.checkpoints.pin_checkpoint(*_resolve(here, ref, step), pinned=True)
+        here.checkpoints.pin_checkpoint(*_resolve_job_and_step(here, ref, step), pinned=True)
     )
 
 
@@ -104,7 +110,7 @@ def unpin(here: ServerContext, ref: JobRefParam, step: StepParam) -> schemas.Che
     Returns 409 while another job needs it. Idempotent.
     """
     return serialize_checkpoint(
-        here.checkpoints.pin_checkpoint(*_resolve(here, ref, step), pinned=False)
+        here.checkpoints.pin_checkpoint(*_resolve_job_and_step(here, ref, step), pinned=False)
     )
 
 
@@ -128,7 +134,7 @@ async def download(
     If the checkpoint is damaged, the download ends early, before `Content-Length` bytes.
     """
     record, archive = await threads.DOWNLOADS.ask(
-        lambda: here.checkpoints.checkpoint_archive(*_resolve(here, ref, step))
+        lambda: here.checkpoints.checkpoint_archive(*_resolve_job_and_step(here, ref, step))
     )
     reserve_memory(request, archive.memory)
     name = f"{record.job_id}-step-{record.step}.tar"

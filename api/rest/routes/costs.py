@@ -67,13 +67,13 @@ def usage(
         )
     check_grouping(group_by)
     groups, totals = here.costs.usage(group_by, start, end)
-    page, following = paginate(groups, limit, cursor)
+    page, next_cursor = paginate(groups, limit, cursor)
     items = [serialize_usage_group(group, here.costs.currency) for group in page]
     idle = here.costs.idle(start, end)
     total = serialize_totals(totals, here.costs.currency)
     return schemas.UsageReport(
         items=items,
-        next_cursor=following,
+        next_cursor=next_cursor,
         total=total,
         idle=serialize_idle_report(idle) if idle else None,
     )
@@ -92,6 +92,7 @@ def check_grouping(group_by: str) -> None:
 
 
 def parse_time_param(field: str, text: str | None) -> float | None:
+    """Parse a date or a full hour into Unix seconds; None if it is empty. Raises HttpError 422."""
     try:
         return parse_full_hour(text).timestamp() if text else None
     except ValueError as error:

@@ -76,23 +76,24 @@ async def files(
     that the job cannot read or that are over 100 deep, and names with a backslash or invalid UTF-8.
     If `path` contains such a folder, the answer is 409 `files_damaged`.
     """
-    after = _decode_cursor(cursor)
-    found = await STORAGE.ask(
-        lambda: [
-            file for file in here.files_of(here.service.job(ref)).below(path) if file.path > after
-        ]
-    )
+    last_listed_path = _decode_cursor(cursor)
+
+    def list_remaining_files() -> list[JobFileEntry]:
+        all_files = here.files_of(here.service.job(ref)).below(path)
+        return [file for file in all_files if file.path > last_listed_path]
+
+    remaining = await STORAGE.ask(list_remaining_files)
     items = [
-        schemas.File(path=file.path, bytes=file.bytes, xxh3=file.xxh3) for file in found[:limit]
+        schemas.File(path=file.path, bytes=file.bytes, xxh3=file.xxh3) for file in remaining[:limit]
     ]
-    return Page[schemas.File](
-        items=items, next_cursor=items[-1]["path"].encode().hex() if len(found) > limit else None
-    )
+    next_cursor = items[-1]["path"].encode().hex() if len(remaining) > limit else None
+    return Page[schemas.File](items=items, next_cursor=next_cursor)
 
 
 def _decode_cursor(cursor: str | None) -> str:
-    """The cursor is a path, so that files of a running job are not skipped when others
-    come and go.
+    """Return the last path of the previous page, which the cursor holds in hex; "" at the start.
+
+    With an index instead, a list would skip files of a running job when others come and go.
     """
     try:
         return bytes.fromhex(cursor or "").decode()
@@ -109,7 +110,7 @@ def _decode_cursor(cursor: str | None) -> str:
 @router.get("/checksum", summary="Get the checksum of a file")
 async def checksum(here: ServerContext, ref: JobRefParam, path: FilePath) -> schemas.File:
     """Reads the whole file if the list has no `xxh3` for it, which may take minutes."""
-    source, file = await STORAGE.ask(_find, here, ref, path)
+    source, file = await STORAGE.ask(_find_checked_file, here, ref, path)
     digest = xxhash.xxh3_64()
     if file.xxh3 is None:
         async for chunk in threads.DOWNLOADS.each(source.read(file, 0, file.bytes)):
@@ -154,10 +155,11 @@ async def download_file(
     path = path.removesuffix("/")
     name = path.rpartition("/")[2]
     source = await STORAGE.ask(lambda: here.files_of(here.service.job(ref)))
-    found = await STORAGE.ask(source.find, path)
-    file = found[0]
-    if file.path != path:
-        archive = await STORAGE.ask(source.pack_folder, path, found, here.clock.now())
+    entries = await STORAGE.ask(source.find, path)
+    file = entries[0]
+    is_folder = file.path != path
+    if is_folder:
+        archive = await STORAGE.ask(source.pack_folder, path, entries, here.clock.now())
         reserve_memory(request, archive.memory)
         headers = {
             "Content-Length": str(archive.size),
@@ -165,21 +167,31 @@ async def download_file(
         }
         return GuardedStreamResponse(threads.DOWNLOADS.each(archive.chunks), 200, headers, TAR)
     await STORAGE.ask(source.check, file)
+    return _build_file_response(source, file, name, range_header=wanted, if_range=if_range)
+
+
+def _build_file_response(
+    source: JobFileReader, file: JobFileEntry, name: str, range_header: str, if_range: str
+) -> Response:
+    """Return the download of one file, or of the byte range that the headers ask for."""
     headers = {"Accept-Ranges": "bytes", "Content-Disposition": _content_disposition(name)}
-    headers |= {"ETag": f'"{file.xxh3}"'} if file.xxh3 else {}
-    span = _parse_range(wanted, file.bytes) if if_range in ("", headers.get("ETag")) else None
-    start, end = span or (0, file.bytes)
-    if span and start >= end:
+    if file.xxh3:
+        headers["ETag"] = f'"{file.xxh3}"'
+    # If the client has the start of another version of the file, it gets all of this one.
+    is_same_version = if_range in ("", headers.get("ETag"))
+    byte_range = _parse_range(range_header, file.bytes) if is_same_version else None
+    start, end = byte_range or (0, file.bytes)
+    if byte_range and start >= end:
         detail = f"Range: the file has {file.bytes} bytes; start before that"
         return problem_response(
             416, "range_not_satisfiable", detail, headers={"Content-Range": f"bytes */{file.bytes}"}
         )
-    headers |= {"Content-Length": str(end - start)} | (
-        {"Content-Range": f"bytes {start}-{end - 1}/{file.bytes}"} if span else {}
-    )
+    headers["Content-Length"] = str(end - start)
+    if byte_range:
+        headers["Content-Range"] = f"bytes {start}-{end - 1}/{file.bytes}"
     return GuardedStreamResponse(
-        threads.DOWNLOADS.each(source.read(file, start, end, verify=not span)),
-        206 if span else 200,
+        threads.DOWNLOADS.each(source.read(file, start, end, verify=not byte_range)),
+        206 if byte_range else 200,
         headers,
         BINARY,
     )
@@ -194,19 +206,28 @@ def _content_disposition(name: str) -> str:
     return f"attachment; filename=\"{plain}\"; filename*=UTF-8''{quote(name, safe='')}"
 
 
-def _find(here: UseCases, ref: str, path: str) -> tuple[JobFileReader, JobFileEntry]:
-    source = here.files_of(here.service.job(ref))
-    source.check(file := source.get(path))
+def _find_checked_file(
+    use_cases: UseCases, ref: str, path: str
+) -> tuple[JobFileReader, JobFileEntry]:
+    source = use_cases.files_of(use_cases.service.job(ref))
+    file = source.get(path)
+    source.check(file)
     return source, file
 
 
 def _parse_range(header: str, size: int) -> tuple[int, int] | None:
-    """Return the start and the end of a range.
+    """Return the start and the exclusive end of a Range header, for a file of ``size`` bytes.
 
     None: send everything, as HTTP allows for ranges that a server does not support.
     """
     match = RANGE.fullmatch(header)
-    first, last = match.groups() if match else (None, None)
-    if first is None:
-        return None if last is None else (max(0, size - int(last)), size)
-    return int(first), size if last is None else min(size, int(last) + 1)
+    if not match:
+        return None
+    first, last = match.groups()
+    if first is None and last is None:
+        return None
+    if first is None:  # "bytes=-N" means the last N bytes
+        return max(0, size - int(last)), size
+    if last is None:
+        return int(first), size
+    return int(first), min(size, int(last) + 1)

@@ -57,17 +57,18 @@ async def healthz() -> Health:
 
 
 async def _has_own_token(request: Request) -> bool:
-    """Users' tokens do not count, because a health check must not wait for their lookup.
+    """Return whether the request has the server's own token.
 
-    A wrong one is delayed like any guess.
+    Users' tokens do not count, because a health check must not wait for their lookup. A wrong
+    token is delayed like any other guess.
     """
-    known = credentials.get_verifier(request)
-    given = request.headers.get("authorization", "").partition(" ")[2]
-    if not given or SECRET.fullmatch(given):
+    verifier = credentials.get_verifier(request)
+    _scheme, _, token = request.headers.get("authorization", "").partition(" ")
+    if not token or SECRET.fullmatch(token):  # only users' tokens have that form
         return False
-    if await known.verify_token(request, given.encode("latin-1")):
+    if await verifier.verify_token(request, token.encode("latin-1")):
         return True
-    await known.refuse(request, "")
+    await verifier.refuse(request, "")
     return False
 
 
@@ -82,13 +83,13 @@ def readyz(
     """Returns 200 if the database accepts writes and the control loop finished a pass within the
     last 30 s, on whichever server leads. Otherwise returns 503. Needs no token.
     """
-    age = None
-    detail = "the database responds and the reconciler works"
-    problem = status.cluster_problem()
-    if problem is not None and not has_own_token:  # Ray's errors name addresses and paths
-        problem = NOT_CONNECTED
+    is_ready = False
+    pass_age_s = None
+    cluster_problem = status.cluster_problem()
+    if cluster_problem is not None and not has_own_token:  # Ray's errors name addresses and paths
+        cluster_problem = NOT_CONNECTED
     try:
-        age = status.pass_age_s()
+        pass_age_s = status.pass_age_s()
         writable = status.database_writable()
     except Unavailable:
         detail = "the database does not respond"
@@ -98,21 +99,26 @@ def readyz(
                 "the database cannot be written; "
                 "check whether it is read-only, locked, or out of disk space"
             )
-        elif age is None:
+        elif pass_age_s is None:
             detail = "the reconciler has not finished its first pass"
-        elif age > MAX_PASS_AGE_S:
+        elif pass_age_s > MAX_PASS_AGE_S:
             detail = (
-                f"the reconciler has not finished a pass for {age:.0f} s; "
+                f"the reconciler has not finished a pass for {pass_age_s:.0f} s; "
                 f"the limit is {MAX_PASS_AGE_S:.0f} s"
             )
         else:
-            detail = detail if problem is None else f"{detail}; {problem}"
-            return JSONResponse(
-                Ready(
-                    ready=True, detail=detail, reconciler_pass_age_s=age, cluster_problem=problem
-                ).model_dump()
-            )
-    body = Ready(ready=False, detail=detail, reconciler_pass_age_s=age, cluster_problem=problem)
+            is_ready = True
+            detail = "the database responds and the reconciler works"
+            if cluster_problem is not None:
+                detail += f"; {cluster_problem}"
+    body = Ready(
+        ready=is_ready,
+        detail=detail,
+        reconciler_pass_age_s=pass_age_s,
+        cluster_problem=cluster_problem,
+    )
+    if is_ready:
+        return JSONResponse(body.model_dump())
     return JSONResponse(body.model_dump(), 503, headers={"Retry-After": str(RETRY_AFTER_S)})
 
 

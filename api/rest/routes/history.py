@@ -40,9 +40,9 @@ def attempts(
     here: ServerContext, ref: JobRefParam, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Attempt]:
     """Each attempt is one placement of the job on nodes. Oldest first."""
-    items, following = paginate(here.queries.attempts(here.service.job(ref).id), limit, cursor)
+    items, next_cursor = paginate(here.queries.attempts(here.service.job(ref).id), limit, cursor)
     return Page[schemas.Attempt](
-        items=[serialize_attempt(attempt) for attempt in items], next_cursor=following
+        items=[serialize_attempt(attempt) for attempt in items], next_cursor=next_cursor
     )
 
 
@@ -53,10 +53,12 @@ def ranks(
     """The training processes of the newest attempt, ordered by rank."""
     job = here.service.job(ref)
     newest = here.queries.attempt(job.id, job.attempt)
-    items, following = paginate(
+    items, next_cursor = paginate(
         sorted(newest.ranks if newest else (), key=lambda report: report.rank), limit, cursor
     )
-    return Page[schemas.Rank](items=[serialize_rank(rank) for rank in items], next_cursor=following)
+    return Page[schemas.Rank](
+        items=[serialize_rank(rank) for rank in items], next_cursor=next_cursor
+    )
 
 
 @router.get("/incidents", summary="List a job's incidents")
@@ -65,10 +67,11 @@ def incidents(
 ) -> Page[schemas.Incident]:
     """Each incident is one failure and its recovery. Oldest first."""
     job_id = here.service.job(ref).id
-    items, following = here.queries.incidents(job_id, limit, cursor)
+    items, next_cursor = here.queries.incidents(job_id, limit, cursor)
     warnings = here.queries.warnings([job_id])[job_id]
     return Page[schemas.Incident](
-        items=[serialize_incident(incident, warnings) for incident in items], next_cursor=following
+        items=[serialize_incident(incident, warnings) for incident in items],
+        next_cursor=next_cursor,
     )
 
 
@@ -80,9 +83,13 @@ def incident(
     generation: IncidentNumberParam,
 ) -> schemas.IncidentCost:
     """The incident in which this generation of this attempt failed, and what it cost."""
-    found = here.service.incident(here.service.job(ref).id, attempt, generation)
-    fields = serialize_incident(found, here.queries.warnings([found.job_id])[found.job_id])
-    return {**fields, "cost": here.costs.of_incident(found).cost(), "currency": here.costs.currency}
+    record = here.service.incident(here.service.job(ref).id, attempt, generation)
+    fields = serialize_incident(record, here.queries.warnings([record.job_id])[record.job_id])
+    return {
+        **fields,
+        "cost": here.costs.of_incident(record).cost(),
+        "currency": here.costs.currency,
+    }
 
 
 @router.get(
@@ -125,9 +132,9 @@ async def events(
         return streaming.sse_response(
             event_stream.stream_job_events(here, job.id, last_event_id or 0)
         )
-    items, following = await threads.STREAMS.run(
+    items, next_cursor = await threads.STREAMS.run(
         here.queries.events, job.id, limit, cursor, newest_first=newest_first
     )
     return Page[schemas.Event](
-        items=[serialize_event(event) for event in items], next_cursor=following
+        items=[serialize_event(event) for event in items], next_cursor=next_cursor
     )

@@ -56,7 +56,7 @@ class CancelRequest(BaseModel):
     force: bool = Field(False, description="Send SIGKILL at once, and write no final checkpoint.")
 
     @model_validator(mode="after")
-    def _one_of_both(self) -> CancelRequest:
+    def _refuse_force_with_grace(self) -> CancelRequest:
         if self.force and self.grace_s is not None:
             raise make_spec_error(
                 "use either force or grace_s, not both; force means a grace of 0 s", "force"
@@ -91,10 +91,11 @@ class RetryRequest(BaseModel):
 
     @property
     def changes(self) -> dict[str, Any]:
+        """All changes to the spec: ``set``, plus ``command`` if there is one."""
         return self.set if self.command is None else {**self.set, "command": self.command}
 
     @model_validator(mode="after")
-    def _one_command(self) -> RetryRequest:
+    def _refuse_two_commands(self) -> RetryRequest:
         if self.command is not None and "command" in self.set:
             raise make_spec_error("is also in `set`; give it only once", "command")
         return self
@@ -165,32 +166,35 @@ class DrillRequest(BaseModel):
 SubmissionBody = Annotated[JobSubmission, Depends(read_submission, scope="function")]
 
 
-async def _with_bundle(here: ServerContext, submitted: SubmissionBody) -> JobSpec:
+async def _store_code_and_get_spec(here: ServerContext, submitted: SubmissionBody) -> JobSpec:
+    """Store the code that came with a submission, keep the bundles that it names, and return
+    its spec.
+    """
     spec = submitted.spec
     if submitted.code is not None:
         await ADMISSION.run(here.validator.check_before_storing, spec, submitted.code.files)
         await store_code(here, submitted.code)
-    for bundle in (
-        spec.bundle,
-        *(other.get("bundle") for other in (spec.study.others if spec.study else ())),
-    ):
-        await _keep_bundle(here, bundle)
+    await _keep_bundle(here, spec.bundle)
+    if spec.study:
+        for other_spec in spec.study.others:
+            await _keep_bundle(here, other_spec.get("bundle"))
     return spec
 
 
-async def _keep_bundle(here: UseCases, sha256: object) -> None:
+async def _keep_bundle(use_cases: UseCases, sha256: object) -> None:
     """Renew a bundle if it exists, so that retention keeps it until the job is saved.
 
     Uses separate threads, because storage may hang.
     """
     if isinstance(sha256, str):
-        await threads.BUNDLES.ask(here.bundles.renew, sha256)
+        await threads.BUNDLES.ask(use_cases.bundles.renew, sha256)
 
 
 async def _keep_retry_bundle(
     here: ServerContext,
     asked: Annotated[RetryRequest, Depends(json_body(RetryRequest, required=False))],
 ) -> RetryRequest:
+    """Read the body of a retry, and keep the new bundle that it may name."""
     await _keep_bundle(here, asked.set.get("bundle"))
     return asked
 
@@ -226,7 +230,7 @@ def submit(
     here: ServerContext,
     request: Request,
     response: Response,
-    spec: Annotated[JobSpec, Depends(_with_bundle)],
+    spec: Annotated[JobSpec, Depends(_store_code_and_get_spec)],
     key: IdempotencyKeyHeader = None,
 ) -> schemas.Job:
     """Send a form with the job file as `spec`, and a zip or tar.gz of your folder's content as
@@ -244,42 +248,47 @@ def submit(
     return _submission_response(here, request, response, job, created)
 
 
-def _job_response(here: UseCases, job: Job) -> schemas.Job:
-    return _job_responses(here, [job])[0]
+def _job_response(use_cases: UseCases, job: Job) -> schemas.Job:
+    return _job_responses(use_cases, [job])[0]
 
 
-def _job_responses(here: UseCases, jobs: list[Job]) -> list[schemas.Job]:
-    warnings = here.queries.warnings([job.id for job in jobs])
-    forecasts = here.costs.forecast(jobs, only_limited=True)
+def _job_responses(use_cases: UseCases, jobs: list[Job]) -> list[schemas.Job]:
+    warnings = use_cases.queries.warnings([job.id for job in jobs])
+    forecasts = use_cases.costs.forecast(jobs, only_limited=True)
     return [
         serialize_job(
-            job, warnings[job.id], here.folder_of(job), forecasts[job.id], here.clock.now()
+            job,
+            warnings[job.id],
+            use_cases.folder_of(job),
+            forecasts[job.id],
+            use_cases.clock.now(),
         )
         for job in jobs
     ]
 
 
 def _submission_response(
-    here: UseCases, request: Request, response: Response, job: Job, created: bool
+    use_cases: UseCases, request: Request, response: Response, job: Job, created: bool
 ) -> schemas.Job:
     response.status_code = 201 if created else 200
     response.headers["Location"] = str(request.app.url_path_for("job", ref=job.id))
-    return _job_response(here, job)
+    return _job_response(use_cases, job)
 
 
 def fingerprint_spec(spec: JobSpec) -> str:
     """Return a hash that is the same for equivalent specs, even if a later version adds fields.
 
-    Covers only the names of secrets, because a
-    short value could be guessed from its hash.
+    It covers only the names of secrets, because a short value could be guessed from its hash.
     """
-    known = split_secret_values(spec)[0].model_dump(mode="json", exclude_defaults=True)
-    known["framework"] = spec.framework  # it had no default in release 0.2
-    if spec.resources.gpus_per_node:  # then asking for one rank differs from leaving that open
-        known["resources"] |= spec.resources.model_dump(
+    public_spec, _ = split_secret_values(spec)
+    fields = public_spec.model_dump(mode="json", exclude_defaults=True)
+    fields["framework"] = spec.framework  # it had no default in release 0.2
+    # With GPUs, KeepStep chooses the resources that are left out. So an explicit default differs.
+    if spec.resources.gpus_per_node:
+        fields["resources"] |= spec.resources.model_dump(
             include=set(FOLLOW_GPUS), exclude_unset=True
         )
-    return hashlib.sha256(json.dumps(known, sort_keys=True).encode()).hexdigest()
+    return hashlib.sha256(json.dumps(fields, sort_keys=True).encode()).hexdigest()
 
 
 @router.post(
@@ -296,7 +305,8 @@ def plan(here: ServerContext, submitted: SubmissionBody) -> schemas.Plan:
     spec = here.validator.with_defaults(submitted.spec)
     chosen = chosen_values(spec, list_unset_fields(submitted.spec))
     warnings = here.validator.check_script(spec, submitted.code.files if submitted.code else None)
-    warnings += masking_warnings(split_secret_values(spec)[1])
+    _, secret_values = split_secret_values(spec)
+    warnings += masking_warnings(secret_values)
     return serialize_plan(
         here.planner.plan(spec),
         here.validator.starts_from(spec),
@@ -360,33 +370,34 @@ def jobs(
 
     A sweep or study is one item. Its members appear only with `member_of`.
     """
-    owner = member_of and here.service.job(member_of).id
-    page, following = here.queries.jobs(
-        state, parse_labels(label or []), limit, cursor, q, active_first, project, owner, user
+    experiment_id = here.service.job(member_of).id if member_of else ""
+    page, next_cursor = here.queries.jobs(
+        state,
+        parse_labels(label or []),
+        limit,
+        cursor,
+        q,
+        active_first,
+        project,
+        experiment_id,
+        user,
     )
-    return Page[schemas.Job](items=_job_responses(here, page), next_cursor=following)
+    return Page[schemas.Job](items=_job_responses(here, page), next_cursor=next_cursor)
 
 
-def parse_labels(given: list[str]) -> dict[str, str]:
-    pairs = [text.partition("=") for text in given]
-    bad = [
-        text
-        for text, (name, equals, value) in zip(given, pairs, strict=True)
-        if not (equals and _is_valid_label(name, value))
-    ]
-    if bad:
-        message = f"{bad[0][:100]!r} must be name=value, with a valid label name and value"
+def parse_labels(texts: list[str]) -> dict[str, str]:
+    """Parse label filters of the form name=value. Raises HttpError 422."""
+    labels = {}
+    for text in texts:
+        name, separator, value = text.partition("=")
+        if not separator or not _is_valid_label(name, value):
+            message = f"{text[:100]!r} must be name=value, with a valid label name and value"
+            raise validation_error([schemas.FieldProblem(field="label", message=message)])
+        labels[name] = value
+    if len(labels) < len(texts):
+        message = "use each label name only once; a job has one value per name"
         raise validation_error([schemas.FieldProblem(field="label", message=message)])
-    if len({name for name, _, _ in pairs}) < len(pairs):
-        raise validation_error(
-            [
-                schemas.FieldProblem(
-                    field="label",
-                    message="use each label name only once; a job has one value per name",
-                )
-            ]
-        )
-    return {name: value for name, _, value in pairs}
+    return labels
 
 
 def _is_valid_label(name: str, value: str) -> bool:

@@ -35,7 +35,8 @@ _OUTPUT = threads.RequestPool("exec-output", 8)
 
 
 def _validate_command(command: list[str]) -> list[str]:
-    if command[:1] == [""] or any("\0" in word for word in command):
+    has_empty_program = bool(command) and command[0] == ""
+    if has_empty_program or any("\0" in word for word in command):
         raise make_spec_error(
             "must not contain NUL (\\u0000), and its first string must not be empty"
         )
@@ -110,7 +111,7 @@ class InputRequest(_ExecBody):
 BODIES = (ExecRequest, InputRequest)
 
 
-def _terminal(asked: TerminalRequest | None) -> Terminal | None:
+def _to_terminal(asked: TerminalRequest | None) -> Terminal | None:
     return None if asked is None else Terminal(asked.rows, asked.columns, asked.term)
 
 
@@ -146,7 +147,7 @@ def open_exec(
     ref: JobRefParam,
     asked: Annotated[ExecRequest, Depends(json_body(ExecRequest))],
 ) -> schemas.Exec:
-    job, exec_id = here.live.open(ref, asked.rank, asked.command, _terminal(asked.terminal))
+    job, exec_id = here.live.open(ref, asked.rank, asked.command, _to_terminal(asked.terminal))
     return schemas.Exec(id=exec_id, job_id=job.id)
 
 
@@ -163,10 +164,14 @@ def write_exec(
     asked: Annotated[InputRequest, Depends(json_body(InputRequest))],
 ) -> schemas.ExecInput:
     """The command may accept only a part of `data`. Send the rest again."""
-    given = ExecInput(
-        asked.offset, b64decode(asked.data), asked.close, asked.interrupt, _terminal(asked.terminal)
+    exec_input = ExecInput(
+        asked.offset,
+        b64decode(asked.data),
+        asked.close,
+        asked.interrupt,
+        _to_terminal(asked.terminal),
     )
-    return schemas.ExecInput(accepted=here.live.write(ref, exec_id, given))
+    return schemas.ExecInput(accepted=here.live.write(ref, exec_id, exec_input))
 
 
 @router.get("/execs/{exec_id}/output", summary="Read the output of a command")

@@ -39,9 +39,5 @@ async def create_login_link(here: ServerContext, request: Request) -> LoginLink:
     This call needs the token, so that a session cannot extend itself.
     """
     require_token(request)
-    return LoginLink(
-        path=(
-            f"{connections.LOGIN}?code={credentials.get_verifier(request).links.create(here.principal)}"
-        ),
-        expires_in_s=sessions.LINK_S,
-    )
+    code = credentials.get_verifier(request).links.create(here.principal)
+    return LoginLink(path=f"{connections.LOGIN}?code={code}", expires_in_s=sessions.LINK_S)

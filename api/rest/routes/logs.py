@@ -98,26 +98,26 @@ async def logs(
     null if that is unknown.
     """
     job = await threads.STREAMS.run(here.service.job, ref)
-    _check_exists(job, rank, generation)
+    _require_rank_and_generation(job, rank, generation)
 
-    def ask() -> Job:
+    def reload_job() -> Job:
         return here.service.job(job.id)
 
     wanted = log_stream.LogSelection(rank, generation, tail, follow)
     store = await threads.get_logs_pool(job.spec.checkpoint.storage).ask(here.logs_of, job)
-    plain = (
-        None
-        if EVENTS in accept
-        else log_stream.PlainTextFormat(timestamps, prefixed=rank is None, marked=tail is not None)
-    )
+    wants_events = EVENTS in accept
+    plain = None
+    if not wants_events:
+        plain = log_stream.PlainTextFormat(
+            timed=timestamps, prefixed=rank is None, marked=tail is not None
+        )
+    since = _parse_last_event_id(last_event_id)
     source = await log_stream.prefetch_first_chunk(
-        log_stream.stream_logs(store, wanted, job, ask, _parse_last_event_id(last_event_id), plain)
+        log_stream.stream_logs(store, wanted, job, reload_job, since, plain)
     )
-    return (
-        streaming.sse_response(source)
-        if EVENTS in accept
-        else GuardedStreamResponse(source, media_type="text/plain; charset=utf-8")
-    )
+    if wants_events:
+        return streaming.sse_response(source)
+    return GuardedStreamResponse(source, media_type="text/plain; charset=utf-8")
 
 
 @router.get(
@@ -175,7 +175,7 @@ async def search_logs(
     ] = 100,
 ) -> schemas.LogSearch:
     job = await threads.STREAMS.run(here.service.job, ref)
-    found = await find_lines(here, job, text, rank, generation, limit, threads.ANSWER_S)
+    result = await find_lines(here, job, text, rank, generation, limit, threads.ANSWER_S)
     lines = [
         schemas.LogLine(
             attempt=line.attempt,
@@ -184,13 +184,13 @@ async def search_logs(
             at=format_log_time(line.at),
             text=line.text,
         )
-        for line in found.lines
+        for line in result.lines
     ]
-    return schemas.LogSearch(lines=lines, complete=found.complete)
+    return schemas.LogSearch(lines=lines, complete=result.complete)
 
 
 async def find_lines(
-    here: UseCases,
+    use_cases: UseCases,
     job: Job,
     text: str,
     rank: int | None,
@@ -198,15 +198,19 @@ async def find_lines(
     limit: int,
     wait_s: float,
 ) -> log_search.LogSearchResult:
-    """Search in the threads of the job's storage. Raises HttpError 404, Unavailable."""
-    _check_exists(job, rank, generation)
+    """Search a job's logs for ``text``, in the thread pool of its storage.
+
+    Raises HttpError 404, and Unavailable if that takes longer than ``wait_s``.
+    """
+    _require_rank_and_generation(job, rank, generation)
     pool = threads.get_logs_pool(job.spec.checkpoint.storage)
     return await pool.within(
-        wait_s, lambda: log_search.search_logs(here.logs_of(job), text, rank, generation, limit)
+        wait_s,
+        lambda: log_search.search_logs(use_cases.logs_of(job), text, rank, generation, limit),
     )
 
 
-def _check_exists(job: Job, rank: int | None, generation: int | None) -> None:
+def _require_rank_and_generation(job: Job, rank: int | None, generation: int | None) -> None:
     size = job.spec.resources.world_size
     if rank is not None and rank >= size:
         raise HttpError(

@@ -56,7 +56,12 @@ async def metric_curves(
     most 100,000 points.
     """
     return await _build_response(
-        here, ref, lambda history: (history.curves(_split(names), from_step, to_step, points), None)
+        here,
+        ref,
+        lambda history: (
+            history.curves(_parse_metric_names(names), from_step, to_step, points),
+            None,
+        ),
     )
 
 
@@ -80,30 +85,33 @@ async def metric_values(
     A page may be empty even though more follow.
     """
     return await _build_response(
-        here, ref, lambda history: history.values(_split(names), max(from_step, cursor))
+        here,
+        ref,
+        lambda history: history.values(_parse_metric_names(names), max(from_step, cursor)),
     )
 
 
-def _split(names: list[str] | None) -> set[str]:
-    """Keep each whole text too, because a name may contain commas."""
+def _parse_metric_names(names: list[str] | None) -> set[str]:
+    """Split texts at their commas. Each whole text counts too, because a name may have commas."""
     return {name for text in names or () for name in (text, *text.split(",")) if name}
 
 
 async def _build_response(
     here: ServerContext, ref: str, read: Callable[[MetricHistory], tuple[CurvesByName, int | None]]
 ) -> Response:
+    """Answer with a page of metrics. ``read`` returns the curves, and the next page's step."""
     job = await threads.STREAMS.run(here.service.job, ref)
 
-    def body() -> str:
-        curves, following = read(here.metrics_of(job))
+    def build_json() -> str:
+        curves, next_step = read(here.metrics_of(job))
         items = [schemas.Metric(name=name, points=points) for name, points in curves.items()]
-        cursor = None if following is None else str(following)
-        # Validation would copy every point.
+        cursor = None if next_step is None else str(next_step)
+        # Skip pydantic's validation, which would copy every point.
         return (
             Page[schemas.Metric].model_construct(items=items, next_cursor=cursor).model_dump_json()
         )
 
     return Response(
-        await threads.get_metrics_pool(job.spec.checkpoint.storage).ask(body),
+        await threads.get_metrics_pool(job.spec.checkpoint.storage).ask(build_json),
         media_type="application/json",
     )

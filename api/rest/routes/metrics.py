@@ -46,20 +46,17 @@ def metrics(here: ServerContext) -> Response:
     They are missing while the
     database does not respond.
     """
-    found: list[Metric] = []
+    families: list[Metric] = []
     with suppress(Unavailable):  # metrics of this process do not need the database
-        found += _reconciler_metrics(here.status.pass_age_s())
-        found += _job_metrics(here.queries.figures(), here.clock.now())
-        found += _usage_metrics(here.costs.overall(), here.costs.currency)
+        families += _reconciler_metrics(here.status.pass_age_s())
+        families += _job_metrics(here.queries.figures(), here.clock.now())
+        families += _usage_metrics(here.costs.overall(), here.costs.currency)
         nodes = here.nodes.stored()
-        found += _node_metrics(nodes, here.nodes.head(), here.nodes.alarms())
-        found += _gpu_metrics(here.nodes.usage(nodes))
+        families += _node_metrics(nodes, here.nodes.head(), here.nodes.alarms())
+        families += _gpu_metrics(here.nodes.usage(nodes))
+    families += _server_metrics(here.status.work(), here.status.database_failures())
     registry = CollectorRegistry()
-    registry.register(
-        _StaticCollector(
-            [*found, *_server_metrics(here.status.work(), here.status.database_failures())]
-        )
-    )
+    registry.register(_StaticCollector(families))
     return Response(generate_latest(registry), media_type=CONTENT_TYPE_LATEST)
 
 
@@ -83,24 +80,27 @@ def _job_metrics(figures: JobMetrics, now: float) -> Iterator[Metric]:
         "Jobs whose processes KeepStep cannot reach.",
         value=figures.unreachable,
     )
-    yield _histogram(
+    yield _build_histogram(
         "keepstep_queue_wait_seconds",
         "Time from submit to the first placement.",
         {(): figures.queue_wait},
-        [],
+        labels=[],
     )
-    yield _histogram(
-        "keepstep_start_seconds", "Time from submit to the first step.", {(): figures.start}, []
+    yield _build_histogram(
+        "keepstep_start_seconds",
+        "Time from submit to the first step.",
+        {(): figures.start},
+        labels=[],
     )
     recovery: dict[tuple[str, ...], DurationHistogram] = {
-        (cause,): spread for cause, spread in figures.recovery.items()
+        (cause,): histogram for cause, histogram in figures.recovery.items()
     }
-    yield _histogram(
+    yield _build_histogram(
         "keepstep_recovery_seconds",
         "Time from a failure to the next new step, or to the relaunch of scripts that report no "
         "steps. Without drills.",
         recovery,
-        ["cause"],
+        labels=["cause"],
     )
     lost = CounterMetricFamily(
         "keepstep_lost_steps", "Steps repeated after failures.", labels=["cause"]
@@ -117,35 +117,38 @@ def _job_metrics(figures: JobMetrics, now: float) -> Iterator[Metric]:
     yield GaugeMetricFamily(
         "keepstep_checkpoints", "Checkpoints in storage.", value=figures.checkpoints
     )
-    waited = 0.0 if figures.waiting_since is None else max(0.0, now - figures.waiting_since)
+    longest_wait_s = 0.0 if figures.waiting_since is None else max(0.0, now - figures.waiting_since)
     yield GaugeMetricFamily(
         "keepstep_longest_wait_seconds",
         "How long the oldest waiting job has waited. 0 if none waits.",
-        value=waited,
+        value=longest_wait_s,
     )
-    text = (
+    age_help = (
         "Time since the newest intact checkpoint of each job that trains and reports steps, "
         "at most the age of its attempt."
     )
-    ages = GaugeMetricFamily("keepstep_checkpoint_age_seconds", text, labels=["job_id"])
+    ages = GaugeMetricFamily("keepstep_checkpoint_age_seconds", age_help, labels=["job_id"])
     for job_id, at in figures.checkpointed_at.items():
         ages.add_metric([job_id], max(0.0, now - at))
     yield ages
 
 
 def _usage_metrics(totals: LedgerTotals, currency: str | None) -> Iterator[Metric]:
-    """These are gauges, because the newest seconds can change their bucket.
+    """Yield the time and the cost that all jobs have held, by the ledger's buckets.
 
-    Prometheus would read that as the reset of a counter.
+    These are gauges, because the newest seconds can move to another bucket. Prometheus would read
+    that as the reset of a counter.
     """
-    for name, what, amounts, factor in (
+    for name, description, amounts, seconds_per_unit in (
         ("keepstep_held_seconds", "Time in which jobs held nodes", totals.seconds, 1),
         ("keepstep_held_gpu_seconds", "GPU time that jobs held", totals.gpu_hours, 3600),
         ("keepstep_held_cpu_seconds", "Core time that jobs held", totals.cpu_hours, 3600),
     ):
-        family = GaugeMetricFamily(name, f"{what}, including deleted jobs.", labels=["bucket"])
+        family = GaugeMetricFamily(
+            name, f"{description}, including deleted jobs.", labels=["bucket"]
+        )
         for bucket in Bucket:
-            family.add_metric([bucket], factor * amounts.get(bucket, 0.0))
+            family.add_metric([bucket], seconds_per_unit * amounts.get(bucket, 0.0))
         yield family
     cost = GaugeMetricFamily(
         "keepstep_cost", "Cost of all held time that has a price.", labels=["bucket", "currency"]
@@ -174,10 +177,13 @@ def _node_metrics(
     conditions = GaugeMetricFamily(
         "keepstep_node_conditions", "Conditions that hold now.", labels=["node", "type", "severity"]
     )
-    records = [view.record for view in views] + ([head] if head and head.seen.is_server else [])
-    for labels, count in Counter(
+    records = [view.record for view in views]
+    if head and head.seen.is_server:  # such a head is not among ``views``
+        records.append(head)
+    condition_counts = Counter(
         (record.name, c.type, c.severity) for record in records for c in record.conditions
-    ).items():
+    )
+    for labels, count in condition_counts.items():
         conditions.add_metric(labels, count)
     cordons = GaugeMetricFamily(
         "keepstep_node_cordoned",
@@ -221,50 +227,53 @@ def _gpu_metrics(usage: Mapping[str, Usage]) -> Iterator[Metric]:
     yield from (busy, memory)
 
 
-def _reconciler_metrics(age: float | None) -> Iterator[Metric]:
+def _reconciler_metrics(pass_age_s: float | None) -> Iterator[Metric]:
     yield GaugeMetricFamily(
         "keepstep_reconciler_pass_age_seconds",
         "Time since the leading server last finished a pass. +Inf before the first.",
-        value=math.inf if age is None else age,
+        value=math.inf if pass_age_s is None else pass_age_s,
     )
 
 
-def _server_metrics(work: ReconcilerStats | None, database_failures: int) -> Iterator[Metric]:
-    failed = "Transactions of this server that failed because the database did not respond."
-    yield CounterMetricFamily("keepstep_database_failures", failed, value=database_failures)
-    if work is None:
+def _server_metrics(stats: ReconcilerStats | None, database_failures: int) -> Iterator[Metric]:
+    """Yield the metrics of this process. ``stats``: None if it runs no reconciler."""
+    failures_help = "Transactions of this server that failed because the database did not respond."
+    yield CounterMetricFamily("keepstep_database_failures", failures_help, value=database_failures)
+    if stats is None:
         return
-    passes = "Reconciler passes that this server has finished, and their duration."
-    yield CounterMetricFamily("keepstep_reconciler_passes", passes, value=work.passes)
-    yield CounterMetricFamily("keepstep_reconciler_pass_seconds", passes, value=work.seconds)
+    passes_help = "Reconciler passes that this server has finished, and their duration."
+    yield CounterMetricFamily("keepstep_reconciler_passes", passes_help, value=stats.passes)
+    yield CounterMetricFamily("keepstep_reconciler_pass_seconds", passes_help, value=stats.seconds)
     yield CounterMetricFamily(
         "keepstep_reconciler_refused",
         "Passes that failed because the database did not respond.",
-        value=work.refused,
+        value=stats.refused,
     )
     yield CounterMetricFamily(
-        "keepstep_reconciler_errors", "Unexpected errors in the reconciler.", value=work.errors
+        "keepstep_reconciler_errors", "Unexpected errors in the reconciler.", value=stats.errors
     )
-    leads = "1 if this server leads, so that its reconciler manages all jobs, else 0."
-    yield GaugeMetricFamily("keepstep_reconciler_leads", leads, value=work.leads)
+    leads_help = "1 if this server leads, so that its reconciler manages all jobs, else 0."
+    yield GaugeMetricFamily("keepstep_reconciler_leads", leads_help, value=stats.leads)
     yield CounterMetricFamily(
         "keepstep_leases_lost",
         "How often another server took over from this one.",
-        value=work.leases_lost,
+        value=stats.leases_lost,
     )
 
 
-def _histogram(
-    name: str, text: str, spreads: dict[tuple[str, ...], DurationHistogram], labels: list[str]
+def _build_histogram(
+    name: str,
+    help_text: str,
+    histograms: dict[tuple[str, ...], DurationHistogram],
+    labels: list[str],
 ) -> Metric:
-    family = HistogramMetricFamily(name, text, labels=labels)
-    for values, spread in spreads.items():
+    """Convert histograms for Prometheus. Each key has the values for the names in ``labels``."""
+    family = HistogramMetricFamily(name, help_text, labels=labels)
+    for label_values, histogram in histograms.items():
         buckets = [
-            *(
-                (str(bound), within)
-                for bound, within in zip(spread.bounds, spread.within, strict=True)
-            ),
-            ("+Inf", spread.count),
+            (str(bound), count)
+            for bound, count in zip(histogram.bounds, histogram.within, strict=True)
         ]
-        family.add_metric(list(values), buckets, spread.total)
+        buckets.append(("+Inf", histogram.count))
+        family.add_metric(list(label_values), buckets, histogram.total)
     return family

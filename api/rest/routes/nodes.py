@@ -47,15 +47,15 @@ class NodeRequest(BaseModel):
 
     @field_validator("actor")
     @classmethod
-    def _a_person(cls, actor: str | None) -> str | None:
+    def _refuse_reserved_name(cls, actor: str | None) -> str | None:
         if actor is not None and actor.lower() == KEEPSTEP:
             raise make_spec_error(f"{KEEPSTEP} stands for automatic actions; use your own name")
         return actor
 
-    def signed(self, here: UseCases) -> NodeService:
-        """Return the operations on nodes, with ``actor`` as the principal's name."""
-        here.principal.audit(reason=self.reason)
-        return here.nodes.acting_for(here.principal.named(self.actor))
+    def signed(self, use_cases: UseCases) -> NodeService:
+        """Put ``reason`` into the audit log, and return the node service acting as ``actor``."""
+        use_cases.principal.audit(reason=self.reason)
+        return use_cases.nodes.acting_for(use_cases.principal.named(self.actor))
 
 
 class DrainRequest(NodeRequest):
@@ -107,11 +107,11 @@ def nodes(
     A machine with several workers is listed once for each. Server processes are not listed. A lost
     node stays listed for a day, or as long as it is cordoned.
     """
-    views, following = paginate(here.nodes.nodes(), limit, cursor)
+    views, next_cursor = paginate(here.nodes.nodes(), limit, cursor)
     usage = here.nodes.usage(views)
     return Page[schemas.Node](
         items=[serialize_node(view, usage.get(view.record.name)) for view in views],
-        next_cursor=following,
+        next_cursor=next_cursor,
     )
 
 
@@ -237,8 +237,8 @@ def reset_breaker(here: ServerContext, asked: NodeRequestBody) -> schemas.Cluste
     return cluster(here)
 
 
-def _node_response(here: UseCases, view: NodeView) -> schemas.Node:
+def _node_response(use_cases: UseCases, view: NodeView) -> schemas.Node:
     name = view.record.name
     return serialize_node(
-        view, here.nodes.usage([view]).get(name), here.nodes.history(name, HISTORY)
+        view, use_cases.nodes.usage([view]).get(name), use_cases.nodes.history(name, HISTORY)
     )

@@ -68,10 +68,10 @@ async def profiles(
 ) -> Page[schemas.Profile]:
     """Newest first. Profiles are kept until the job is deleted."""
     job = await _STORAGE.run(here.service.job, ref)
-    ids, following = paginate(await _STORAGE.ask(here.profiles.ids, job), limit, cursor)
-    found = await _STORAGE.ask(lambda: [here.profiles.find(job, one) for one in ids])
+    ids, next_cursor = paginate(await _STORAGE.ask(here.profiles.ids, job), limit, cursor)
+    records = await _STORAGE.ask(lambda: [here.profiles.find(job, one) for one in ids])
     return Page[schemas.Profile](
-        items=[serialize_profile(one) for one in found if one], next_cursor=following
+        items=[serialize_profile(one) for one in records if one], next_cursor=next_cursor
     )
 
 

@@ -92,12 +92,15 @@ class ProjectRequest(BaseModel):
         | None,
     )
     @classmethod
-    def _one_or_several(cls, value: object) -> object:
-        return {} if value is None else value if isinstance(value, dict) else {ANY_TYPE: value}
+    def _quota_by_gpu_type(cls, value: object) -> object:
+        """Turn null or a single number into a mapping by GPU type."""
+        if value is None:
+            return {}
+        return value if isinstance(value, dict) else {ANY_TYPE: value}
 
     @field_validator("paths")
     @classmethod
-    def _absolute(cls, paths: list[str]) -> list[str]:
+    def _require_absolute_paths(cls, paths: list[str]) -> list[str]:
         if not all(re.match(r"/|[a-z][a-z0-9]*://.", path) for path in paths):
             raise make_spec_error(
                 "each must be an absolute path or a URL such as s3://bucket/folder"
@@ -108,6 +111,7 @@ class ProjectRequest(BaseModel):
 
     @property
     def changes(self) -> dict[str, Any]:
+        """The fields that the request has set, by name."""
         return {
             name: tuple(value) if name == "paths" else value
             for name, value in self
@@ -120,11 +124,11 @@ def projects(
     here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Project]:
     """By name. Every user sees all projects, because their quotas explain why jobs wait."""
-    (found, following) = paginate(here.projects.all(), limit, cursor)
+    views, next_cursor = paginate(here.projects.all(), limit, cursor)
     warning = here.projects.describe_overbooking()
     return Page[schemas.Project](
-        items=[serialize_project(view, here.principal, warning) for view in found],
-        next_cursor=following,
+        items=[serialize_project(view, here.principal, warning) for view in views],
+        next_cursor=next_cursor,
     )
 
 
@@ -166,7 +170,7 @@ def preemptions(
     here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Preemption]:
     """Newest first, including deleted jobs."""
-    found, following = here.projects.preemptions(limit, cursor)
+    entries, next_cursor = here.projects.preemptions(limit, cursor)
     return Page[schemas.Preemption](
-        items=[serialize_preemption(entry) for entry in found], next_cursor=following
+        items=[serialize_preemption(entry) for entry in entries], next_cursor=next_cursor
     )

@@ -47,7 +47,7 @@ class TargetRequest(BaseModel):
 
     @field_validator("url", mode="before")
     @classmethod
-    def _text(cls, value: object) -> object:
+    def _require_string(cls, value: object) -> object:
         if not isinstance(value, str):
             # The usual message would quote the value.
             raise make_spec_error("must be one URL, as a string")
@@ -89,11 +89,13 @@ def targets(
 
     The server's setting `webhook_url` appears as a target of that name.
     """
-    (found, following) = paginate(here.targets.all(), limit, cursor)
-    waiting = here.targets.waiting()
+    receivers, next_cursor = paginate(here.targets.all(), limit, cursor)
+    waiting_counts = here.targets.waiting()
     return Page[schemas.Target](
-        items=[_serialize_receiver(target, waiting.get(target.id, 0)) for target in found],
-        next_cursor=following,
+        items=[
+            _serialize_receiver(target, waiting_counts.get(target.id, 0)) for target in receivers
+        ],
+        next_cursor=next_cursor,
     )
 
 
@@ -109,7 +111,7 @@ def add_target(
 ) -> schemas.NewTarget:
     """For a webhook, the answer has the signing secret. Returns 409 if the name is taken."""
     target, secret = here.targets.add(asked.name, asked.project, asked.url, asked.events)
-    return {**_serialize_receiver(target, 0), "secret": secret}
+    return {**_serialize_receiver(target, waiting=0), "secret": secret}
 
 
 @router.post(

@@ -79,11 +79,14 @@ async def announce_upload(
     here: ServerContext, request: Request, upload_id: UploadId
 ) -> schemas.UploadProgress:
     sender = await _STORAGE.ask(here.ownership.unproven_sender, upload_id)
+    manifest = await _read_body(request, MAX_MANIFEST)
     upload, missing = await _STORAGE.within(
-        STORE_S,
-        partial(_announce, here, upload_id, await _read_body(request, MAX_MANIFEST), sender),
+        STORE_S, partial(_announce, here, upload_id, manifest, sender)
     )
-    await _STORAGE.ask(here.ownership.began if missing else here.ownership.sent, upload_id)
+    if missing:
+        await _STORAGE.ask(here.ownership.began, upload_id)
+    else:
+        await _STORAGE.ask(here.ownership.sent, upload_id)
     if upload.complete:
         await _STORAGE.ask(here.references.reopen_upload, upload_id)
     return {"upload": _serialize_upload(upload), "missing": missing}
@@ -99,14 +102,10 @@ async def put_part(
     here: ServerContext, request: Request, upload_id: UploadId, checksum: ChecksumParam
 ) -> PartOut:
     """Stores the body if it has this checksum. Idempotent."""
-    await _PARTS.ask(_require_own, here, upload_id)
+    await _PARTS.ask(_require_may_send, here, upload_id)
     sender = await _PARTS.ask(here.ownership.unproven_sender, upload_id)
-    await _PARTS.within(
-        STORE_S,
-        partial(
-            _store_part, here, upload_id, checksum, await _read_body(request, PART_BYTES), sender
-        ),
-    )
+    data = await _read_body(request, PART_BYTES)
+    await _PARTS.within(STORE_S, partial(_store_part, here, upload_id, checksum, data, sender))
     return PartOut(checksum=checksum)
 
 
@@ -116,12 +115,14 @@ async def uploads(
 ) -> Page[schemas.Upload]:
     """Newest first: your own, and those that jobs of your projects have used."""
     stored = await _STORAGE.ask(here.uploads.all)
-    visible = await _STORAGE.ask(here.ownership.visible)
-    found, following = paginate(
-        [upload for upload in stored if visible is None or upload.id in visible], limit, cursor
+    visible_ids = await _STORAGE.ask(here.ownership.visible)
+    on_page, next_cursor = paginate(
+        [upload for upload in stored if visible_ids is None or upload.id in visible_ids],
+        limit,
+        cursor,
     )
     return Page[schemas.Upload](
-        items=[_serialize_upload(upload) for upload in found], next_cursor=following
+        items=[_serialize_upload(upload) for upload in on_page], next_cursor=next_cursor
     )
 
 
@@ -133,7 +134,7 @@ async def uploads(
 )
 async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
     """Returns 409 while an active job has it as an input."""
-    await _STORAGE.ask(_require_own, here, upload_id)
+    await _STORAGE.ask(_require_may_send, here, upload_id)
     upload = await _STORAGE.ask(here.uploads.get, upload_id)
     await _STORAGE.ask(here.ownership.require_sole, upload_id, upload.complete)
     await _STORAGE.run(here.references.begin_upload_deletion, upload_id)
@@ -142,26 +143,30 @@ async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
 
 
 def _announce(
-    here: UseCases, upload_id: str, manifest: bytes, sender: str | None
+    use_cases: UseCases, upload_id: str, manifest: bytes, sender: str | None
 ) -> tuple[UploadRecord, list[str]]:
-    progress = here.uploads.announce(
-        upload_id, manifest, sender, partial(here.storage_quota.require_capacity, upload_id)
+    """Store an upload's manifest within the storage quota.
+
+    Return the upload, and the checksums of the parts that are still missing.
+    """
+    progress = use_cases.uploads.announce(
+        upload_id, manifest, sender, partial(use_cases.storage_quota.require_capacity, upload_id)
     )
-    here.storage_quota.record_manifest(
-        upload_id, len(manifest), here.uploads.count_stored_bytes(upload_id)
+    use_cases.storage_quota.record_manifest(
+        upload_id, len(manifest), use_cases.uploads.count_stored_bytes(upload_id)
     )
     return progress
 
 
 def _store_part(
-    here: UseCases, upload_id: str, checksum: str, data: bytes, sender: str | None
+    use_cases: UseCases, upload_id: str, checksum: str, data: bytes, sender: str | None
 ) -> None:
-    with here.storage_quota.adding(upload_id, len(data)):
-        here.uploads.put_part(upload_id, checksum, data, sender)
+    with use_cases.storage_quota.adding(upload_id, len(data)):
+        use_cases.uploads.put_part(upload_id, checksum, data, sender)
 
 
-def _require_own(here: UseCases, upload_id: str) -> None:
-    if not here.ownership.may_send(upload_id):
+def _require_may_send(use_cases: UseCases, upload_id: str) -> None:
+    if not use_cases.ownership.may_send(upload_id):
         raise NotFoundError(
             "upload_not_found",
             f"upload {upload_id} does not exist; `keepstep upload --list` shows yours",

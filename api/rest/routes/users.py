@@ -87,8 +87,11 @@ BODIES = (UserRequest, UserChange, TokenRequest)
 
 
 def require_token(request: Request) -> None:
-    """Refuse a session, so that it cannot extend itself."""
-    if sessions.get_csrf_value(request.scope):
+    """Raise HttpError 403 if the request has a session cookie instead of a token.
+
+    A session must not create new credentials, or it could extend itself.
+    """
+    if sessions.get_csrf_value(request.scope):  # only a session has one
         raise HttpError(
             403,
             "token_required",
@@ -99,9 +102,11 @@ def require_token(request: Request) -> None:
 @router.get("/me", summary="Get the user of this request")
 async def me(here: ServerContext) -> schemas.User:
     """The server's own token belongs to the user `admin`."""
-    who = here.principal
+    principal = here.principal
     return schemas.User(
-        name=who.user, role=who.role.value, projects=sorted(who.projects) or [ALL_PROJECTS]
+        name=principal.user,
+        role=principal.role.value,
+        projects=sorted(principal.projects) or [ALL_PROJECTS],
     )
 
 
@@ -110,8 +115,10 @@ def users(
     here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.User]:
     """By name, without the first admin."""
-    found, following = paginate(here.users.all(), limit, cursor)
-    return Page[schemas.User](items=[serialize_user(user) for user in found], next_cursor=following)
+    records, next_cursor = paginate(here.users.all(), limit, cursor)
+    return Page[schemas.User](
+        items=[serialize_user(user) for user in records], next_cursor=next_cursor
+    )
 
 
 @router.post(
@@ -157,7 +164,8 @@ def change_user(
     A former admin loses the tokens that they created for others, and
     a former operator or admin their targets.
     """
-    user = here.users.change(name, asked.role and UserRole(asked.role), asked.projects)
+    role = UserRole(asked.role) if asked.role else None
+    user = here.users.change(name, role, asked.projects)
     return {**serialize_user(user), "warning": here.projects.isolate_member(user)}
 
 
@@ -175,9 +183,9 @@ def tokens(
     here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Token]:
     """Your own, oldest first. An admin gets those of all users."""
-    found, following = paginate(here.users.tokens(), limit, cursor)
+    records, next_cursor = paginate(here.users.tokens(), limit, cursor)
     return Page[schemas.Token](
-        items=[serialize_token(token) for token in found], next_cursor=following
+        items=[serialize_token(token) for token in records], next_cursor=next_cursor
     )
 
 

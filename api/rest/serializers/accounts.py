@@ -25,7 +25,9 @@ def serialize_token(token: TokenRecord) -> schemas.Token:
 
 
 def serialize_project(view: ProjectView, principal: Principal, warning: str) -> schemas.Project:
+    """Return a project for the REST API. Only its viewers see its paths and its cost limit."""
     project = view.project
+    may_view = principal.may(Permission.VIEW, project.name)
     return schemas.Project(
         name=project.name,
         quota=project.quota,
@@ -33,10 +35,8 @@ def serialize_project(view: ProjectView, principal: Principal, warning: str) -> 
         weight=project.weight,
         unix_user=project.unix_user,
         uid=project.uid,
-        paths=list(project.paths) if principal.may(Permission.VIEW, project.name) else [],
-        max_cost=project.cost_limit.amount
-        if project.cost_limit and principal.may(Permission.VIEW, project.name)
-        else None,
+        paths=list(project.paths) if may_view else [],
+        max_cost=project.cost_limit.amount if project.cost_limit and may_view else None,
         used=dict(view.used),
         borrowed=view.borrowed,
         running=view.running,

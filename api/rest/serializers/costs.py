@@ -73,9 +73,12 @@ def serialize_idle_report(report: IdleGpuReport) -> schemas.IdleReport:
 
 
 def _goodput_with_queue(ledger: JobLedger) -> float | None:
+    """Return the job's goodput if its time in the queue counts as lost too (the ETTR)."""
     goodput = ledger.totals.goodput()
+    if not goodput:  # it is unknown or 0
+        return goodput
     held_s = ledger.totals.held_s
-    return goodput and goodput * held_s / (held_s + ledger.waits.queued_s)
+    return goodput * held_s / (held_s + ledger.waits.queued_s)
 
 
 def _serialize_idle(idle: IdleGpuTime) -> schemas.Idle:

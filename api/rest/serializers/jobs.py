@@ -38,7 +38,9 @@ from workers.policy.diagnosis.incidents import describe_doubt
 def serialize_job(
     job: Job, warnings: Sequence[JobEvent], folder: str, forecast: CostForecast, now: float
 ) -> schemas.Job:
-    rank_loss, node_loss = map(_serialize_loss, estimate_work_at_risk(job) or (None, None))
+    """Return a job as the REST API shows it."""
+    # The work that the job would lose now if a rank failed, and if a node failed.
+    rank_loss, node_loss = estimate_work_at_risk(job) or (None, None)
     protection = describe_protection(job)
     suspended_at = job.suspended_at if job.state is JobState.SUSPENDED else None
     return schemas.Job(
@@ -82,8 +84,8 @@ def serialize_job(
         ],
         unreachable_since=format_optional_utc(job.unreachable_since),
         checkpoint_progress=_serialize_progress(job),
-        rank_loss=rank_loss,
-        node_loss=node_loss,
+        rank_loss=_serialize_loss(rank_loss),
+        node_loss=_serialize_loss(node_loss),
         cost_stop=_serialize_cost_stop(forecast),
         next_step=advise_after_failure(job),
         copy_holder=find_copy_holder(job),
@@ -101,15 +103,13 @@ def serialize_job(
 
 
 def describe_protection(job: Job) -> dict[str, Any]:
+    """Return the fields that say how well the job is protected against failures."""
     report = job.protection.report
-    level, reason, remedy = (
-        (report.level.value, report.reason, report.remedy or None) if report else (None, None, None)
-    )
     return {
-        "protection": level,
-        "protection_reason": reason,
+        "protection": report.level.value if report else None,
+        "protection_reason": report.reason if report else None,
         "protection_cost": describe_cost(job),
-        "protection_remedy": remedy,
+        "protection_remedy": report.remedy if report and report.remedy else None,
     }
 
 
@@ -120,6 +120,11 @@ def serialize_plan(
     chosen: dict[str, Any],
     warnings: list[str],
 ) -> schemas.Plan:
+    """Return where a job would start now, or why it would wait.
+
+    ``origin``: the checkpoint that it would start from. ``chosen``: the values that KeepStep has
+    chosen for fields that the spec leaves out.
+    """
     if isinstance(place, WaitExplanation):
         return schemas.Plan(
             fits=False,
@@ -179,6 +184,11 @@ def serialize_attempt(attempt: Attempt) -> schemas.Attempt:
 
 def serialize_rank(rank: RankReport) -> schemas.Rank:
     step = mean_step(rank.recent_times)
+    error = None
+    if rank.error is not None:
+        error = {
+            name: getattr(rank.error, name) for name in ("type", "message", "traceback", "place")
+        }
     return schemas.Rank(
         rank=rank.rank,
         role=rank.role,
@@ -200,11 +210,7 @@ def serialize_rank(rank: RankReport) -> schemas.Rank:
         shares=_serialize_shares(rank.recent_times),
         started_at=format_optional_utc(rank.started_at),
         ended_at=format_optional_utc(rank.ended_at),
-        error=None
-        if rank.error is None
-        else {
-            name: getattr(rank.error, name) for name in ("type", "message", "traceback", "place")
-        },
+        error=error,
     )
 
 
@@ -213,7 +219,8 @@ def serialize_incident(incident: Incident, warnings: Sequence[JobEvent]) -> sche
 
     ``warnings``: all those of the job.
     """
-    doubts = job_warnings.select_incident_warnings(incident, warnings)
+    incident_warnings = job_warnings.select_incident_warnings(incident, warnings)
+    doubt = describe_doubt(warning.reason for warning in incident_warnings)
     return {
         "attempt": incident.attempt,
         "generation": incident.generation,
@@ -221,10 +228,8 @@ def serialize_incident(incident: Incident, warnings: Sequence[JobEvent]) -> sche
         "cause": incident.cause,
         "class": incident.kind.value,
         "action": incident.action,
-        "warnings": [serialize_event(warning) for warning in doubts],
-        "message": "; ".join(
-            filter(None, (incident.message, describe_doubt(warning.reason for warning in doubts)))
-        ),
+        "warnings": [serialize_event(warning) for warning in incident_warnings],
+        "message": "; ".join(text for text in (incident.message, doubt) if text),
         "blamed_rank": incident.blamed_rank,
         "blamed_node": incident.blamed_node,
         "blamed_node_name": incident.blamed_node_name,
@@ -283,11 +288,9 @@ def serialize_profile(profile: Profile) -> schemas.Profile:
 
 def _serialize_cost_stop(forecast: CostForecast) -> schemas.CostStop | None:
     stop = forecast.stop
-    return (
-        None
-        if stop is None
-        else schemas.CostStop(step=stop.step, needed_cost=forecast.cost, message=stop.message)
-    )
+    if stop is None:
+        return None
+    return schemas.CostStop(step=stop.step, needed_cost=forecast.cost, message=stop.message)
 
 
 def _serialize_members(state: ExperimentState | None) -> schemas.Members | None:
@@ -303,15 +306,14 @@ def _serialize_members(state: ExperimentState | None) -> schemas.Members | None:
 
 
 def _serialize_number(value: float) -> float | str:
+    """Return NaN and infinities as text, because JSON has no such numbers."""
     return value if math.isfinite(value) else str(value)
 
 
 def _serialize_origin(origin: Origin | None) -> schemas.Origin | None:
-    return (
-        None
-        if origin is None
-        else schemas.Origin(job_id=origin.job_id, step=origin.step, url=origin.url)
-    )
+    if origin is None:
+        return None
+    return schemas.Origin(job_id=origin.job_id, step=origin.step, url=origin.url)
 
 
 def _serialize_nodes(places: Iterable[NodePlace]) -> list[schemas.NodeRef]:

@@ -66,20 +66,20 @@ def serialize_cluster(
     return schemas.Cluster(alarms=raised, history=_serialize_events(history))
 
 
-def _serialize_condition(found: Condition, by_server: bool) -> schemas.Condition:
+def _serialize_condition(condition: Condition, by_server: bool) -> schemas.Condition:
     return schemas.Condition(
-        type=found.type,
-        subject=found.subject,
-        status=found.status.value,
-        reason=found.reason,
-        message=found.message,
-        since=format_utc(found.since),
-        severity=found.severity.value,
+        type=condition.type,
+        subject=condition.subject,
+        status=condition.status.value,
+        reason=condition.reason,
+        message=condition.message,
+        since=format_utc(condition.since),
+        severity=condition.severity.value,
         owner="server" if by_server else "monitor",
-        action=found.action.value,
-        evidence=found.evidence,
-        remedy=found.remedy,
-        latched=found.latched,
+        action=condition.action.value,
+        evidence=condition.evidence,
+        remedy=condition.remedy,
+        latched=condition.latched,
     )
 
 

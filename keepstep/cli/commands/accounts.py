@@ -1,10 +1,9 @@
-"""login, logout, audit, and the commands of user and token."""
+"""The commands `login`, `logout` and `audit`, and the groups `user` and `token`."""
 
 from __future__ import annotations
 
 import os
 import re
-import sys
 from contextlib import closing
 from itertools import islice
 from pathlib import Path
@@ -12,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from keepstep.cli.commands.options import AsJson, ReasonOption, StateDir, connect
+from keepstep.cli.commands.options import AsJson, ReasonOption, StateDir, connect, read_secret
 from keepstep.cli.output import show
 from keepstep.client import discovery
 from keepstep.client.errors import BadInput
@@ -82,24 +81,17 @@ def login(
             "warning: with http://, your token crosses the network in clear. "
             "Ask your admin for an https:// address"
         )
-    secret = (
-        secret
-        or (
-            typer.prompt("Token", hide_input=True, err=True)
-            if sys.stdin.isatty()
-            else sys.stdin.readline()
-        )
-    ).strip()
+    secret = secret.strip() if secret else read_secret("Token")
     if not secret or not secret.isascii() or not secret.isprintable():
         raise BadInput(
             "token: is missing or has invalid characters; "
             "paste the whole token that your admin gave you"
         )
-    known = discovery.find_server(state_dir, address, secret)
-    pinned = str(certificate.absolute()) if certificate else known.certificate
-    with closing(HttpTransport(address, secret, pinned)) as transport:
+    known_server = discovery.find_server(state_dir, address, secret)
+    trusted_certificate = str(certificate.absolute()) if certificate else known_server.certificate
+    with closing(HttpTransport(address, secret, trusted_certificate)) as transport:
         me: User = transport.get("/me")
-    discovery.store_login(discovery.state_folder(state_dir), address, secret, pinned)
+    discovery.store_login(discovery.state_folder(state_dir), address, secret, trusted_certificate)
     if as_json:
         show.print_json({**me, "server": address})
     else:
@@ -112,11 +104,9 @@ def logout(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     _print_result("No login is stored now.", as_json)
 
 
-def _describe_user(found: User) -> str:
-    return (
-        f"{found['name']}, with the role {found['role']} in "
-        f"{', '.join(found['projects']).replace('*', 'all projects')}"
-    )
+def _describe_user(account: User) -> str:
+    projects = ", ".join(account["projects"]).replace("*", "all projects")
+    return f"{account['name']}, with the role {account['role']} in {projects}"
 
 
 def _show_warning(changed: ChangedUser) -> None:
@@ -146,9 +136,10 @@ def add_user(
     project `default`.
     """
     client = connect(state_dir, reason)
-    new = set(projects or ()) - {"*", *(project["name"] for project in client.projects())}
+    existing_projects = {project["name"] for project in client.projects()}
+    new_projects = set(projects or ()) - existing_projects - {"*"}
     added = client.add_user(name, role, projects or (), days)
-    for project in sorted(new):
+    for project in sorted(new_projects):
         show.print_remark(
             f"project {project} is new, and has no quota yet; see `keepstep project set`"
         )
@@ -252,13 +243,13 @@ def list_tokens(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     else:
         rows = [
             [
-                t["id"],
-                t["user"],
-                t["name"],
-                show.format_time(t["last_used_at"]),
-                show.format_time(t["expires_at"]),
+                record["id"],
+                record["user"],
+                record["name"],
+                show.format_time(record["last_used_at"]),
+                show.format_time(record["expires_at"]),
             ]
-            for t in tokens
+            for record in tokens
         ]
         show.print_table(["ID", "USER", "NAME", "LAST USED", "EXPIRES"], rows)
 
@@ -298,8 +289,11 @@ def audit(
     state_dir: StateDir = None,
 ) -> None:
     """Show who changed what, when and why, newest first. Only for admins."""
-    found = connect(state_dir).audit(since, user=who, action=action, target=target, project=project)
-    entries = list(islice(found, limit or (None if as_json or as_csv else AUDIT_ROWS)))
+    all_entries = connect(state_dir).audit(
+        since, user=who, action=action, target=target, project=project
+    )
+    default_limit = None if as_json or as_csv else AUDIT_ROWS
+    entries = list(islice(all_entries, limit or default_limit))
     if as_json:
         show.print_json_items(entries)
     elif as_csv:
@@ -320,15 +314,15 @@ def audit(
     else:
         rows = [
             [
-                show.format_time(e["at"]),
-                e["user"],
-                e["action"],
-                e["target"],
-                e["status"],
-                e["reason"],
-                e["detail"],
+                show.format_time(event["at"]),
+                event["user"],
+                event["action"],
+                event["target"],
+                event["status"],
+                event["reason"],
+                event["detail"],
             ]
-            for e in entries
+            for event in entries
         ]
         show.print_table(
             ["AT", "USER", "ACTION", "TARGET", "STATUS", "REASON", "DETAIL"],

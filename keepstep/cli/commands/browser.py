@@ -16,7 +16,7 @@ from keepstep.cli.commands.options import AsJson, StateDir, connect
 from keepstep.cli.output import show
 
 # Without any of them, Python would start a text browser.
-DESKTOP = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")
+DESKTOP_VARIABLES = ("BROWSER", "DISPLAY", "WAYLAND_DISPLAY")
 
 
 def open_pages(
@@ -39,15 +39,16 @@ def open_pages(
         return
     show.print_remark("This link signs you in. It works once, within 5 minutes:")
     print(link, flush=True)
-    if browser and (sys.platform != "linux" or any(os.environ.get(name) for name in DESKTOP)):
+    has_desktop = sys.platform != "linux" or any(os.environ.get(name) for name in DESKTOP_VARIABLES)
+    if browser and has_desktop:
         with suppress(OSError):  # the printed link still works
             _start_browser(link)
 
 
 def _start_browser(link: str) -> None:
-    """Pass the link in a private file.
+    """Open the link in a browser, through a private file that redirects to it.
 
-    Other users could read it in the browser's command line and use it first.
+    In the browser's command line, other users could read the link and use it first.
     """
     path = user_cache_path("keepstep", ensure_exists=True) / "open.html"
     with open(

@@ -77,7 +77,7 @@ def checkpoints(
     folder.
     """
     if words[0] == "export" and len(words) > 1:
-        _export(words[1:], output, (part, format, stage, rank), as_json, state_dir)
+        _export(words[1:], output, part, format, stage, rank, as_json, state_dir)
         return
     if (part, format, stage, rank) != ("model", "safetensors", None, None):
         raise BadInput(
@@ -85,32 +85,35 @@ def checkpoints(
         )
     client = connect(state_dir)
     if len(words) == 1:
-        _list(client, words[0], as_json)
+        _print_checkpoints(client, words[0], as_json)
         return
     verb, job, step = _parse_arguments(words)
     if verb == "download":
         _download(client, job, step, None if output is None else Path(output), as_json)
         return
-    found = {
+    requests_by_verb = {
         "verify": client.verify_checkpoint,
         "pin": client.pin_checkpoint,
         "unpin": client.unpin_checkpoint,
-    }[verb](job, step)
+    }
+    checkpoint = requests_by_verb[verb](job, step)
     if as_json:
-        show.print_json(found)
+        show.print_json(checkpoint)
     else:
-        show.print_line(f"step {found['step']}: {_describe_state(found)}")
-    if verb == "verify" and found["problem"]:
+        show.print_line(f"step {checkpoint['step']}: {_describe_state(checkpoint)}")
+    if verb == "verify" and checkpoint["problem"]:
         raise typer.Exit(1)
 
 
 def _parse_arguments(words: list[str]) -> tuple[str, str, CheckpointStep]:
+    """Parse the words VERB JOB STEP. Raises BadInput."""
     if len(words) != 3 or words[0] not in VERBS:
         raise BadInput(
             f"write JOB to list its checkpoints, or one of {', '.join(VERBS)}, "
             "followed by JOB and STEP, or export JOB [STEP]"
         )
-    return words[0], words[1], parse_step(*words[1:])
+    verb, job, step = words
+    return verb, job, parse_step(job, step)
 
 
 def parse_step(job: str, word: str) -> CheckpointStep:
@@ -125,7 +128,7 @@ def parse_step(job: str, word: str) -> CheckpointStep:
     return int(word)
 
 
-def _list(client: Client, job: str, as_json: bool) -> None:
+def _print_checkpoints(client: Client, job: str, as_json: bool) -> None:
     items = client.checkpoints(job)
     if as_json:
         show.print_json_items(items)
@@ -134,13 +137,13 @@ def _list(client: Client, job: str, as_json: bool) -> None:
         ["STEP", "SIZE", "COMMITTED", "STATE", "URL"],
         [
             [
-                c["step"],
-                format_bytes(c["bytes"]),
-                show.format_time(c["committed_at"]),
-                _describe_state(c),
-                c["url"],
+                checkpoint["step"],
+                format_bytes(checkpoint["bytes"]),
+                show.format_time(checkpoint["committed_at"]),
+                _describe_state(checkpoint),
+                checkpoint["url"],
             ]
-            for c in items
+            for checkpoint in items
         ],
     )
 
@@ -152,24 +155,27 @@ def _describe_state(checkpoint: Checkpoint) -> str:
 def _describe_condition(checkpoint: Checkpoint) -> str:
     if checkpoint["problem"]:
         return f"damaged: {checkpoint['problem']}"
-    read = (
+    verification = (
         "not verified yet"
         if checkpoint["verified_at"] is None
         else f"verified {show.format_time(checkpoint['verified_at'])}"
     )
     if checkpoint["ruined"]:
-        return f"{read}, ruined by NaN or rolled back"
-    return read if checkpoint["finite"] else f"{read}, with NaN or infinite metrics"
+        return f"{verification}, ruined by NaN or rolled back"
+    return verification if checkpoint["finite"] else f"{verification}, with NaN or infinite metrics"
 
 
 def _download(
     client: Client, job: str, step: CheckpointStep, output: Path | None, as_json: bool
 ) -> None:
-    if step == "latest" and (listed := client.checkpoints(job)) and listed[0]["ruined"]:
-        show.print_remark(
-            f"step {listed[0]['step']} is ruined by NaN or rolled back, so `latest` skips it. "
-            "To get it anyway, name its step"
-        )
+    """Download a checkpoint as a tar file. An ``output`` of "-" means stdout."""
+    if step == "latest":
+        newest_first = client.checkpoints(job)
+        if newest_first and newest_first[0]["ruined"]:
+            show.print_remark(
+                f"step {newest_first[0]['step']} is ruined by NaN or rolled back, "
+                "so `latest` skips it. To get it anyway, name its step"
+            )
     if output == Path("-"):
         client.read_checkpoint(job, step, sys.stdout.buffer)
         return
@@ -184,10 +190,14 @@ def _download(
 def _export(
     words: list[str],
     output: str | None,
-    options: tuple[str, str, int | None, int | None],
+    part: str,
+    format: str,
+    stage: int | None,
+    rank: int | None,
     as_json: bool,
     state_dir: Path | None,
 ) -> None:
+    """Export one part of a checkpoint. ``words``: JOB [STEP], or a tar file or a folder."""
     from keepstep.client.checkpoint_export import ExportOptions, export_file, export_job
     from keepstep.snapshot.formats.checkpoint_format import MANIFEST
 
@@ -198,24 +208,24 @@ def _export(
         )
     source = words[0]
     target = Path(output)
-    choice = ExportOptions(*options)
+    options = ExportOptions(part, format, stage, rank)
     if output.endswith("/"):
         target.mkdir(parents=True, exist_ok=True)
-    # A job can plant a folder with its id, as in /tmp.
+    # A job's id never means a local folder, because a job could plant one by that name, as in /tmp.
     is_job = len(words) > 1 or re.fullmatch(JOB, source)
     if not is_job and (source.endswith(".tar") or os.path.isfile(os.path.join(source, MANIFEST))):
-        done = export_file(Path(source), target, choice)
+        result = export_file(Path(source), target, options)
     else:
-        done = export_job(
-            connect(state_dir), source, parse_step(*words) if words[1:] else None, target, choice
-        )
+        client = connect(state_dir)
+        step = parse_step(source, words[1]) if len(words) > 1 else None
+        result = export_job(client, source, step, target, options)
     if as_json:
-        show.print_json(done)
+        show.print_json(result)
         return
-    for warning in done["warnings"]:
+    for warning in result["warnings"]:
         show.print_remark(f"warning: {warning}")
-    stage = f", stage {done['stage']} of {done['stages']}" if done["stages"] > 1 else ""
+    stage_note = f", stage {result['stage']} of {result['stages']}" if result["stages"] > 1 else ""
     show.print_remark(
-        f"{done['path']}: {choice.part} of step {done['step']}{stage}, "
-        f"{format_bytes(done['bytes'])}"
+        f"{result['path']}: {options.part} of step {result['step']}{stage_note}, "
+        f"{format_bytes(result['bytes'])}"
     )

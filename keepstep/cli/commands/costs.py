@@ -35,28 +35,34 @@ CSV_FIELDS = (
 def ledger(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Show what a job cost, what was wasted, and what to change."""
     with connect(state_dir) as client:
-        found = client.ledger(job)
+        job_ledger = client.ledger(job)
     if as_json:
-        show.print_json(found)
-    elif not found["held_seconds"]:
-        show.print_facts([("cost", "nothing: the job has not held any nodes"), _waits(found)])
+        show.print_json(job_ledger)
+    elif not job_ledger["held_seconds"]:
+        show.print_facts(
+            [("cost", "nothing: the job has not held any nodes"), _describe_waits(job_ledger)]
+        )
     else:
-        show.print_facts([*_summary(found), *_job_facts(found)])
-        unit = _choose_unit(found)
-        _print_buckets(found, unit)
-        if len(found["attempts"]) > 1:
+        show.print_facts([*_summary_facts(job_ledger), *_job_facts(job_ledger)])
+        unit = _choose_unit(job_ledger)
+        _print_buckets(job_ledger, unit)
+        if len(job_ledger["attempts"]) > 1:
             print()
-            rows = [
-                (
-                    a["attempt"],
-                    a["outcome"],
-                    format_duration(a["held_seconds"]),
-                    a["steps"],
-                    *_cells(a, unit),
-                )
-                for a in found["attempts"]
-            ]
-            show.print_table(["ATTEMPT", "OUTCOME", "TIME", "STEPS", *_columns(unit)], rows)
+            _print_attempts(job_ledger, unit)
+
+
+def _print_attempts(job_ledger: Ledger, unit: str) -> None:
+    rows = [
+        (
+            attempt["attempt"],
+            attempt["outcome"],
+            format_duration(attempt["held_seconds"]),
+            attempt["steps"],
+            *_cost_cells(attempt, unit),
+        )
+        for attempt in job_ledger["attempts"]
+    ]
+    show.print_table(["ATTEMPT", "OUTCOME", "TIME", "STEPS", *_cost_columns(unit)], rows)
 
 
 def usage(
@@ -115,7 +121,7 @@ def usage(
         show.print_facts(
             [
                 ("time", f"from {since or 'the first job'} until {until or 'now'}"),
-                *_summary(report["total"]),
+                *_summary_facts(report["total"]),
                 *_idle_facts(report),
             ]
         )
@@ -124,67 +130,69 @@ def usage(
         if report["next_cursor"] is not None:
             show.print_remark(f"only the first {limit} rows are shown; raise --limit to see more")
         _print_buckets(report["total"], _choose_unit(report["total"]))
-    if (
-        group_by == "day"
-        and not (as_json or as_csv)
-        and (idle := report.get("idle"))
-        and idle["capacity_gpu_hours"]
-    ):
-        print()
-        rows = [
-            (
-                day["day"],
-                _idle_text(day, report["total"]["currency"]),
-                format_duration(day["recorded_seconds"]),
-            )
-            for day in idle["days"]
-        ]
-        show.print_table(["DAY", "IDLE GPUS", "RECORDED"], rows)
+    if group_by == "day" and not (as_json or as_csv):
+        _print_idle_days(report)
+
+
+def _print_idle_days(report: UsageReport) -> None:
+    """Print each day's idle GPU time, if the cluster had GPUs."""
+    idle = report.get("idle")  # older servers do not send it
+    if not idle or not idle["capacity_gpu_hours"]:
+        return
+    print()
+    rows = [
+        (
+            day["day"],
+            _format_idle_time(day, report["total"]["currency"]),
+            format_duration(day["recorded_seconds"]),
+        )
+        for day in idle["days"]
+    ]
+    show.print_table(["DAY", "IDLE GPUS", "RECORDED"], rows)
 
 
 def _idle_facts(report: UsageReport) -> Iterator[tuple[str, str]]:
-    idle = report.get("idle")  # older servers do not send it
-    if idle and not idle["recorded_seconds"] and report["total"]["gpu_hours"]:
+    """Yield the line about idle GPUs as (label, text), or nothing for a cluster without GPUs."""
+    idle = report.get("idle")
+    if not idle:  # older servers do not send it
+        return
+    if not idle["recorded_seconds"] and report["total"]["gpu_hours"]:
         yield "idle GPUs", "unknown, because the server has no record of the nodes for this time"
-    elif idle and idle["capacity_gpu_hours"]:
-        gaps = idle["unknown_seconds"] > 0.01 * idle["recorded_seconds"]
-        unknown = (
-            f"; unknown for {format_duration(idle['unknown_seconds'])} without a record"
-            if gaps
-            else ""
-        )
-        yield "idle GPUs", _idle_text(idle, report["total"]["currency"]) + unknown
+    elif idle["capacity_gpu_hours"]:
+        text = _format_idle_time(idle, report["total"]["currency"])
+        has_notable_gaps = idle["unknown_seconds"] > 0.01 * idle["recorded_seconds"]
+        if has_notable_gaps:
+            text += f"; unknown for {format_duration(idle['unknown_seconds'])} without a record"
+        yield "idle GPUs", text
 
 
-def _idle_text(idle: Idle, currency: str | None) -> str:
+def _format_idle_time(idle: Idle, currency: str | None) -> str:
     if idle["share"] is None:
         return "no GPUs"
-    cost = (
-        ""
-        if idle["cost"] is None
-        else (
-            f"{'at least ' * bool(idle['missing_prices'])}{format_amount(idle['cost'])} "
-            f"{currency} for "
-        )
-    )
-    return (
-        f"{cost}{format_amount(idle['gpu_hours'])} GPU hours ({_format_percent(idle['share'])} of "
-        "the cluster)"
-    )
+    share = _format_percent(idle["share"])
+    hours = f"{format_amount(idle['gpu_hours'])} GPU hours ({share} of the cluster)"
+    if idle["cost"] is None:
+        return hours
+    prefix = "at least " if idle["missing_prices"] else ""
+    return f"{prefix}{format_amount(idle['cost'])} {currency} for {hours}"
 
 
 def _print_groups(groups: Sequence[UsageGroup], group_by: str, unit: str) -> None:
+    """Print a row of costs for each job, project, user, day or value of a label."""
     rows = []
-    no_key = "(unknown)" if group_by == "user" else "(no label)"
+    missing_key = "(unknown)" if group_by == "user" else "(no label)"
     for group in groups:
-        names = (group["key"], group["name"]) if group_by == "job" else (group["key"] or no_key,)
-        waste = group["largest_waste"]
-        rows.append(
-            (*names, *_cells(group, unit), waste and BUCKETS.get(waste["kind"], waste["kind"]))
+        key_cells = (
+            (group["key"], group["name"]) if group_by == "job" else (group["key"] or missing_key,)
         )
-    keys = ["JOB ID", "NAME"] if group_by == "job" else [group_by.removeprefix("label:").upper()]
+        waste = group["largest_waste"]
+        waste_name = BUCKETS.get(waste["kind"], waste["kind"]) if waste else None
+        rows.append((*key_cells, *_cost_cells(group, unit), waste_name))
+    key_columns = (
+        ["JOB ID", "NAME"] if group_by == "job" else [group_by.removeprefix("label:").upper()]
+    )
     show.print_listing(
-        [*keys, *_columns(unit), "LARGEST WASTE"],
+        [*key_columns, *_cost_columns(unit), "LARGEST WASTE"],
         rows,
         ("GOODPUT", "LOST TO FAILURES", "LARGEST WASTE", "JOB ID"),
     )
@@ -192,12 +200,11 @@ def _print_groups(groups: Sequence[UsageGroup], group_by: str, unit: str) -> Non
 
 def summarize_totals(totals: Totals) -> str:
     """Return cost and goodput in one line; empty if no nodes were held."""
+    if not totals["held_seconds"]:
+        return ""
+    cost = _describe_cost(totals)
     goodput = _format_percent(totals["goodput"])
-    return (
-        dict(_summary(totals))["cost"] + (f"; goodput {goodput}" if goodput else "")
-        if totals["held_seconds"]
-        else ""
-    )
+    return f"{cost}; goodput {goodput}" if goodput else cost
 
 
 def write_csv(groups: Sequence[UsageGroup], file: TextIO | None = None) -> None:
@@ -217,96 +224,92 @@ def _csv_row(group: Mapping[str, Any]) -> list[Any]:
     ]
 
 
-def _summary(totals: Totals) -> Iterator[tuple[str, str]]:
-    unit = _choose_unit(totals)
-    waste = totals["largest_waste"]
-    amounts = _amounts(totals, unit)
-    whole = sum(amounts.values())
+def _describe_cost(totals: Totals) -> str:
+    """Return the GPU and CPU hours, after their cost if there are prices."""
+    hours_by_kind = {"GPU": totals["gpu_hours"], "CPU": totals["cpu_hours"]}
     hours = " and ".join(
-        f"{format_amount(n)} {kind} hours"
-        for kind, n in (("GPU", totals["gpu_hours"]), ("CPU", totals["cpu_hours"]))
-        if n
+        f"{format_amount(count)} {kind} hours" for kind, count in hours_by_kind.items() if count
     )
-    yield (
-        "cost",
-        hours
-        if totals["cost"] is None
-        else f"{_lower_bound_prefix(totals)}{format_amount(whole)} {unit} for {hours}",
-    )
+    if totals["cost"] is None:
+        return hours
+    unit = _choose_unit(totals)
+    total_cost = sum(_amounts_by_bucket(totals, unit).values())
+    return f"{_lower_bound_prefix(totals)}{format_amount(total_cost)} {unit} for {hours}"
+
+
+def _summary_facts(totals: Totals) -> Iterator[tuple[str, str]]:
+    """Yield (label, text) for the cost, the goodput and the waste of one job or of many."""
+    yield "cost", _describe_cost(totals)
     if totals["missing_prices"]:
-        lacking = (
-            f"missing: {', '.join(totals['missing_prices'])}"
-            if totals["currency"]
-            else "none set, so costs are in hours"
-        )
+        if totals["currency"]:
+            lacking = f"missing: {', '.join(totals['missing_prices'])}"
+        else:
+            lacking = "none set, so costs are in hours"
         yield "prices", f"{lacking}. An admin can add [[prices]] to the server's config.toml."
-    basis = _basis(totals)
+    basis = _choose_share_basis(totals)
     goodput = _format_percent(totals["goodput"])
-    yield (
-        "goodput",
-        f"{goodput} of the {basis.name} went into new steps"
-        if goodput
-        else "unknown, because no steps were reported",
-    )
-    for name, buckets in (("lost to failures", FAILURES), ("other overhead", OVERHEAD)):
+    if goodput:
+        yield "goodput", f"{goodput} of the {basis.name} went into new steps"
+    else:
+        yield "goodput", "unknown, because no steps were reported"
+    unit = _choose_unit(totals)
+    amounts = _amounts_by_bucket(totals, unit)
+    for label, buckets in (("lost to failures", FAILURES), ("other overhead", OVERHEAD)):
         amount = sum(amounts.get(bucket, 0.0) for bucket in buckets)
         share = basis.share(buckets)
-        yield (
-            name,
-            f"{format_amount(amount)} {unit} ({_format_percent(share)})"
-            if amount or share
-            else "nothing",
-        )
+        if amount or share:
+            yield label, f"{format_amount(amount)} {unit} ({_format_percent(share)})"
+        else:
+            yield label, "nothing"
+    waste = totals["largest_waste"]
     yield "largest waste", waste["message"] if waste else "nothing notable"
     if waste and waste["next_step"]:
         yield "what to change", waste["next_step"]
 
 
-def _job_facts(found: Ledger) -> Iterator[tuple[str, str]]:
-    verdict = found["verdict"]
-    waste = found["largest_waste"]
-    advised = waste is not None and waste["next_step"] == verdict["next_step"]
-    yield (
-        "speed of steps",
-        verdict["message"] if advised else f"{verdict['message']} {verdict['next_step']}".rstrip(),
-    )
-    steps = found["steps"]
+def _job_facts(job_ledger: Ledger) -> Iterator[tuple[str, str]]:
+    """Yield (label, text) for what only a single job has: its bottleneck, steps and waits."""
+    verdict = job_ledger["verdict"]
+    waste = job_ledger["largest_waste"]
+    is_advice_repeated = waste is not None and waste["next_step"] == verdict["next_step"]
+    if is_advice_repeated:  # the summary already has it
+        yield "speed of steps", verdict["message"]
+    else:
+        yield "speed of steps", f"{verdict['message']} {verdict['next_step']}".rstrip()
+    steps = job_ledger["steps"]
     if steps:
-        unit = _choose_unit(found)
+        unit = _choose_unit(job_ledger)
+        total_amount = sum(_amounts_by_bucket(job_ledger, unit).values())
         yield (
             "steps",
-            (
-                f"{steps:,}, at "
-                f"{format_amount(1000 * sum(_amounts(found, unit).values()) / steps)} {unit} per "
-                "1,000"
-            ),
+            f"{steps:,}, at {format_amount(1000 * total_amount / steps)} {unit} per 1,000",
         )
-    yield _waits(found)
+    yield _describe_waits(job_ledger)
 
 
-def _waits(found: Ledger) -> tuple[str, str]:
-    suspended = (
-        f", {format_duration(found['suspended_seconds'])} suspended"
-        if found["suspended_seconds"]
-        else ""
-    )
-    return "free of charge", f"{format_duration(found['queued_seconds'])} in the queue{suspended}"
+def _describe_waits(job_ledger: Ledger) -> tuple[str, str]:
+    """Return (label, text) for the time in which the job held no nodes."""
+    text = f"{format_duration(job_ledger['queued_seconds'])} in the queue"
+    if job_ledger["suspended_seconds"]:
+        text += f", {format_duration(job_ledger['suspended_seconds'])} suspended"
+    return "free of charge", text
 
 
 def _print_buckets(totals: Totals, unit: str) -> None:
-    amounts = _amounts(totals, unit)
-    basis = _basis(totals)
+    """Print what the held time was spent on, the largest share first."""
+    amounts = _amounts_by_bucket(totals, unit)
+    basis = _choose_share_basis(totals)
     rows = []
-    for name in sorted(amounts, key=lambda name: -basis.share([name])):
+    for bucket in sorted(amounts, key=lambda bucket: -basis.share([bucket])):
         # Spare nodes cost money, but take none of the job's time.
-        seconds = totals["buckets"][name] or None
-        if seconds or basis.share([name]):
+        seconds = totals["buckets"][bucket] or None
+        if seconds or basis.share([bucket]):
             rows.append(
                 (
-                    BUCKETS.get(name, name),
+                    BUCKETS.get(bucket, bucket),
                     format_duration(seconds),
-                    format_amount(amounts[name]),
-                    _format_percent(basis.share([name])),
+                    format_amount(amounts[bucket]),
+                    _format_percent(basis.share([bucket])),
                 )
             )
     rows.append(
@@ -321,12 +324,13 @@ def _print_buckets(totals: Totals, unit: str) -> None:
     show.print_table(["SPENT ON", "TIME", unit.upper(), f"OF {basis.name.upper()}"], rows)
 
 
-def _columns(unit: str) -> list[str]:
+def _cost_columns(unit: str) -> list[str]:
     return [unit.upper(), "LOST TO FAILURES", "GOODPUT"]
 
 
-def _cells(totals: Totals, unit: str) -> tuple[str | None, ...]:
-    amounts = _amounts(totals, unit)
+def _cost_cells(totals: Totals, unit: str) -> tuple[str | None, ...]:
+    """Return the cells for ``_cost_columns``: the total, what failures cost, and the goodput."""
+    amounts = _amounts_by_bucket(totals, unit)
     goodput = _format_percent(totals["goodput"])
     if not amounts:
         return "no price", None, goodput
@@ -344,7 +348,8 @@ def _choose_unit(totals: Totals) -> str:
     return "GPU hours" if totals["gpu_hours"] else "CPU hours"
 
 
-def _amounts(totals: Totals, unit: str) -> dict[str, float]:
+def _amounts_by_bucket(totals: Totals, unit: str) -> dict[str, float]:
+    """Return each bucket's amount in ``unit``, which is hours or a currency; {} without a price."""
     hours = {"GPU hours": totals["gpu_hours_by_bucket"], "CPU hours": totals["cpu_hours_by_bucket"]}
     return hours.get(unit) or totals["cost_by_bucket"] or {}
 
@@ -353,7 +358,8 @@ def _lower_bound_prefix(totals: Totals) -> str:
     return "at least " if totals["missing_prices"] and totals["cost"] is not None else ""
 
 
-def _basis(totals: Totals) -> ShareBasis:
+def _choose_share_basis(totals: Totals) -> ShareBasis:
+    """Choose what percentages refer to: the cost, the GPU hours or the CPU hours."""
     costs = totals["cost_by_bucket"] or {}
     return ShareBasis.choose(
         costs,

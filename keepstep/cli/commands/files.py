@@ -85,6 +85,5 @@ def download(
         show.print_json_items({**file, "saved_as": str(path)} for path, file in saved.items())
     else:
         size = format_bytes(sum(file["bytes"] for file in saved.values()))
-        show.print_line(
-            f"Saved and verified {len(saved)} file{'s' * (len(saved) != 1)} ({size}) in {folder}"
-        )
+        noun = "file" if len(saved) == 1 else "files"
+        show.print_line(f"Saved and verified {len(saved)} {noun} ({size}) in {folder}")

@@ -19,12 +19,12 @@ FactRows = Iterator[tuple[str, Any]]
 
 
 def list_job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tuple[str, Any]]:
-    """Return names and values, the most urgent first and without empty ones."""
+    """Return the (label, value) lines of `keepstep get`, the most urgent first.
+
+    Lines with an empty value are left out.
+    """
     spec = job["spec"]
-    origin = job["origin"]
-    may_become = (
-        not job["preemptible"] and spec.get("preemptible") == "auto" and job["ended_at"] is None
-    )
+    max_cost = job.get("max_cost")
     facts = [
         ("job", f"{job['name']} ({job['id']})"),
         ("state", job["state"]),
@@ -34,32 +34,15 @@ def list_job_facts(job: Job, ranks: Sequence[Rank], ledger: Ledger) -> list[tupl
         *_describe_times(job),
         ("nodes", _describe_nodes(job, ranks)),
         ("cost", costs.summarize_totals(ledger)),
-        ("max_cost", (limit := job.get("max_cost")) and f"{limit:,.10g}"),
+        ("max_cost", f"{max_cost:,.10g}" if max_cost else None),
         *_describe_recovery(job),
-        ("member of", job.get("member_of")),
-        (
-            "results",
-            job.get("members")
-            and f"`keepstep report {job['id']}`; members: `keepstep ls --member-of {job['id']}`",
-        ),
-        ("retry of", job["parent"]),
-        (
-            "starts from",
-            origin
-            and f"step {origin['step']:,} of {origin['job_id'] or spec['start_from']['path']}",
-        ),
+        *_describe_related_jobs(job),
         ("command", f"`{shlex.join(spec['command'])}`"),
         ("framework", ", ".join(filter(None, (spec["framework"], spec["strategy"])))),
         ("defaults", format_settings(job.get("chosen", {}))),
         ("note", job.get("caveat")),
         ("project", job["project"] + (f", submitted by {job['user']}" if job["user"] else "")),
-        (
-            "priority",
-            (
-                f"{job['priority']}, {'can' if job['preemptible'] else 'cannot'} be "
-                f"preempted{' yet' * may_become}"
-            ),
-        ),
+        ("priority", _describe_priority(job)),
         ("labels", job["labels"]),
         ("secrets", ", ".join(spec["secrets"])),
         ("folder", job["folder"]),
@@ -80,59 +63,52 @@ def _describe_progress(job: Job, ranks: Sequence[Rank]) -> FactRows:
     step = job["step"]
     goal = job["spec"]["success"]["steps"]
     if step is not None:
-        share = f" of {goal:,} ({100 * step // goal} %)" if goal and step < goal else ""
-        earlier = (
-            f"; it had reached {best:,}"
-            if job["restarts"] and (best := job["best_step"] or 0) > step + 1
-            else ""
-        )
-        yield "step", f"{step:,}{share}{earlier}"
+        text = f"{step:,}"
+        if goal and step < goal:
+            text += f" of {goal:,} ({100 * step // goal} %)"
+        best_step = job["best_step"] or 0
+        if job["restarts"] and best_step > step + 1:  # a restart has set it back
+            text += f"; it had reached {best_step:,}"
+        yield "step", text
     # The speed is an average, so only the time of the last step shows that a job has stalled.
-    last = (
-        max(filter(None, (rank["step_at"] for rank in ranks)), default=None)
-        if job["state"] == "RUNNING"
-        else None
-    )
-    # A large job reports its ranks less often than its step.
-    if step is not None and all((rank["step"] or 0) < step for rank in ranks):
-        last = None
-    yield (
-        "speed",
-        ", ".join(
-            filter(
-                None,
-                (
-                    format_speed(job["steps_per_second"]),
-                    last and f"last step {show.format_age(last)} ago",
-                ),
-            )
-        ),
-    )
+    last_step_at = _find_last_step_time(job, ranks)
+    last_step_age = f"last step {show.format_age(last_step_at)} ago" if last_step_at else None
+    yield "speed", ", ".join(filter(None, (format_speed(job["steps_per_second"]), last_step_age)))
     yield "metrics", job["metrics"]
 
 
+def _find_last_step_time(job: Job, ranks: Sequence[Rank]) -> str | None:
+    """Return when a running job finished its newest step; None if the ranks don't show that."""
+    if job["state"] != "RUNNING":
+        return None
+    # A large job reports its ranks less often than its step, so their times may be outdated.
+    step = job["step"]
+    if step is not None and all((rank["step"] or 0) < step for rank in ranks):
+        return None
+    return max((rank["step_at"] for rank in ranks if rank["step_at"]), default=None)
+
+
 def _describe_times(job: Job) -> FactRows:
-    past = {
+    past_times = {
         "last seen": job["unreachable_since"],
         "submitted": job["created_at"],
         "started": job["started_at"],
         "suspended": job["suspended_at"],
         "ended": job["ended_at"],
     }
-    for name, at in past.items():
-        yield name, at and f"{show.format_time(at)} ({show.format_age(at)} ago)"
-    stop = job.get("cost_stop")  # an older server has no such field
-    for name, at in (
-        ("will start", job["estimated_start_at"]),
-        ("will stop" if stop else "will end", job["estimated_end_at"]),
-    ):
-        yield name, at and f"in about {show.format_time_until(at)} ({show.format_time(at)})"
-    yield "cost limit", stop and stop["message"]
-    if (
-        job["state"] == "RUNNING"
-        and job["best_step"] is not None
-        and not job["spec"]["success"]["steps"]
-    ):
+    for label, at in past_times.items():
+        if at:
+            yield label, f"{show.format_time(at)} ({show.format_age(at)} ago)"
+    cost_stop = job.get("cost_stop")  # an older server has no such field
+    end_label = "will stop" if cost_stop else "will end"
+    future_times = {"will start": job["estimated_start_at"], end_label: job["estimated_end_at"]}
+    for label, at in future_times.items():
+        if at:
+            yield label, f"in about {show.format_time_until(at)} ({show.format_time(at)})"
+    if cost_stop:
+        yield "cost limit", cost_stop["message"]
+    reports_steps = job["best_step"] is not None
+    if job["state"] == "RUNNING" and reports_steps and not job["spec"]["success"]["steps"]:
         yield "will end", "unknown; set `success.steps` in the job spec to get an estimate"
 
 
@@ -142,41 +118,56 @@ def _describe_nodes(job: Job, ranks: Sequence[Rank]) -> str:
     if not names or job["state"] in ("PENDING", "SUSPENDED"):
         return ""
     more = f" and {len(names) - MAX_NODES} more" if len(names) > MAX_NODES else ""
-    return f"{', '.join(names[:MAX_NODES])}{more} ({len(ranks)} rank{'s' * (len(ranks) > 1)})"
+    noun = "ranks" if len(ranks) > 1 else "rank"
+    return f"{', '.join(names[:MAX_NODES])}{more} ({len(ranks)} {noun})"
 
 
 def _describe_recovery(job: Job) -> FactRows:
+    """Yield what protects the job, what a failure would cost now, and its restarts."""
     yield "protection", show.format_protection(job)
     if job["checkpoint_step"] is not None:
         yield "checkpoint", f"step {job['checkpoint_step']:,}"
     saving = job["checkpoint_progress"]
     if saving:
-        yield (
-            "saving",
-            (
-                f"step {saving['step']:,}, "
-                f"{100 * saving['bytes'] // max(1, saving['total_bytes'])} % written"
-            ),
-        )
-    # An older server has neither.
+        percent = 100 * saving["bytes"] // max(1, saving["total_bytes"])
+        yield "saving", f"step {saving['step']:,}, {percent} % written"
+    # An older server sends neither of these.
     losses = {"if a rank fails": job.get("rank_loss"), "if a node fails": job.get("node_loss")}
-    if job.get("protection") != "none":  # else that line has the loss
-        for name, loss in losses.items():
-            yield (
-                name,
-                loss
-                and describe_lost_work(
-                    loss["steps"],
-                    loss["seconds"],
-                    loss["source"],
-                    loss.get("shares_machine", False),
-                ),
-            )
+    if job.get("protection") != "none":  # without protection, the first line states the loss
+        for label, loss in losses.items():
+            if loss:
+                shares_machine = loss.get("shares_machine", False)
+                text = describe_lost_work(
+                    loss["steps"], loss["seconds"], loss["source"], shares_machine
+                )
+                yield label, text
     yield "snapshot copy", job.get("copy_message")
     yield "restarts", job["restarts"]
-    left = {
+    restarts_left = {
         kind: max(0, budget["limit"] - budget["used"])
         for kind, budget in job["budgets"].items()
         if budget["used"]
     }
-    yield "restarts left", ", ".join(f"{count} for {kind}" for kind, count in left.items())
+    yield "restarts left", ", ".join(f"{count} for {kind}" for kind, count in restarts_left.items())
+
+
+def _describe_related_jobs(job: Job) -> FactRows:
+    """Yield the job's sweep or study, its members, and the job that it continues."""
+    yield "member of", job.get("member_of")
+    if job.get("members"):
+        job_id = job["id"]
+        yield "results", f"`keepstep report {job_id}`; members: `keepstep ls --member-of {job_id}`"
+    yield "retry of", job["parent"]
+    origin = job["origin"]
+    if origin:
+        source = origin["job_id"] or job["spec"]["start_from"]["path"]
+        yield "starts from", f"step {origin['step']:,} of {source}"
+
+
+def _describe_priority(job: Job) -> str:
+    if job["preemptible"]:
+        return f"{job['priority']}, can be preempted"
+    may_become_preemptible = job["spec"].get("preemptible") == "auto" and job["ended_at"] is None
+    if may_become_preemptible:
+        return f"{job['priority']}, cannot be preempted yet"
+    return f"{job['priority']}, cannot be preempted"

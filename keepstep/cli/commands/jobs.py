@@ -1,4 +1,4 @@
-"""submit, plan, ls, get, cancel, suspend, resume, retry, delete, wait, drill.
+"""The commands that submit, list and steer jobs, such as `submit`, `ls`, `cancel` and `wait`.
 
 Modules that read and pack job files are imported where they are used, so that the other commands
 start fast.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, cast
@@ -95,16 +96,13 @@ def submit(
 
     Exit codes: 0 SUCCEEDED, or submitted with -d; 1 FAILED; 3 CANCELLED; 2 not accepted.
     """
-    submit_and_follow(
-        apply_array_and_after(_read(choose_file(file, file_option), settings), array, after),
-        detach,
-        wait_for,
-        as_json,
-        state_dir,
-    )
+    loaded = _load_job_file(choose_file(file, file_option), settings)
+    loaded = apply_array_and_after(loaded, array, after)
+    submit_and_follow(loaded, detach, wait_for, as_json, state_dir)
 
 
-def _read(file: Path, settings: list[str] | None) -> LoadedJobSpec:
+def _load_job_file(file: Path, settings: list[str] | None) -> LoadedJobSpec:
+    """Read a job file, and apply the FIELD=VALUE texts of --set."""
     from keepstep.cli import spec_overrides
     from keepstep.client.submission import job_file
 
@@ -112,46 +110,58 @@ def _read(file: Path, settings: list[str] | None) -> LoadedJobSpec:
 
 
 def apply_array_and_after(
-    read: LoadedJobSpec, array: str | None, after: list[str] | None
+    loaded: LoadedJobSpec, array: str | None, after: list[str] | None
 ) -> LoadedJobSpec:
-    """Return the job with what --array and --after say."""
-    spec = dict(read.spec)
+    """Return the job with --array as its `sweep`, and with --after added to its `after`."""
+    spec = dict(loaded.spec)
     if array is not None:
-        found = re.fullmatch(r"(\d{1,15})-(\d{1,15})(?:%(\d{1,9}))?", array)
-        if not found:
-            raise BadInput(
-                f"--array: {array!r} must be FIRST-LAST or FIRST-LAST%AT_ONCE, such as 0-99%8"
-            )
+        sweep = _parse_array(array)
         if spec.get("sweep") is not None:
             raise BadInput(
                 "--array: the job has a `sweep` already; "
                 "add a parameter with {range: [first, last]} to it instead"
             )
-        spec["sweep"] = {
-            "parameters": {"KEEPSTEP_ARRAY_INDEX": {"range": [int(found[1]), int(found[2])]}}
-        }
-        spec["sweep"] |= {"max_parallel": int(found[3])} if found[3] else {}
-    if after and isinstance(given := spec.get("after", []), list):
-        parts = (
-            re.fullmatch(r"(.*?)(?::(succeeded|failed|ended))?", text, re.DOTALL) for text in after
+        spec["sweep"] = sweep
+    dependencies = spec.get("after", [])
+    if after and isinstance(dependencies, list):  # the server refuses anything else
+        spec["after"] = [*dependencies, *map(_parse_dependency, after)]
+    return replace(loaded, spec=spec)
+
+
+def _parse_array(text: str) -> dict[str, Any]:
+    """Return the `sweep` section for the value of --array. Raises BadInput."""
+    match = re.fullmatch(r"(\d{1,15})-(\d{1,15})(?:%(\d{1,9}))?", text)
+    if not match:
+        raise BadInput(
+            f"--array: {text!r} must be FIRST-LAST or FIRST-LAST%AT_ONCE, such as 0-99%8"
         )
-        spec["after"] = [
-            *given,
-            *({"job": part[1], "state": part[2] or "succeeded"} for part in parts if part),
-        ]
-    return replace(read, spec=spec)
+    first, last, at_once = match.groups()
+    sweep: dict[str, Any] = {
+        "parameters": {"KEEPSTEP_ARRAY_INDEX": {"range": [int(first), int(last)]}}
+    }
+    if at_once:
+        sweep["max_parallel"] = int(at_once)
+    return sweep
+
+
+def _parse_dependency(text: str) -> dict[str, str]:
+    """Return the entry of `after` for a value JOB[:STATE] of --after."""
+    job, separator, state = text.rpartition(":")
+    if separator and state in ("succeeded", "failed", "ended"):
+        return {"job": job, "state": state}
+    return {"job": text, "state": "succeeded"}
 
 
 def submit_and_follow(
-    read: LoadedJobSpec, detach: bool, wait_for: bool, as_json: bool, state_dir: Path | None
+    loaded: LoadedJobSpec, detach: bool, wait_for: bool, as_json: bool, state_dir: Path | None
 ) -> None:
     """Submit a job, and continue as the options of `submit` say."""
     client = connect(state_dir)
-    upload = _report_upload(read.upload, as_json)
-    made = client.submit(read)
-    _show_choices(made, as_json, read.guessed)
-    _advise(read)
-    _print_and_follow(client, made, upload, detach, wait_for, as_json)
+    upload = _report_upload(loaded.upload, as_json)
+    job = client.submit(loaded)
+    _show_choices(job, as_json, loaded.guessed)
+    _print_spec_advice(loaded)
+    _print_and_follow(client, job, upload, detach, wait_for, as_json)
 
 
 def retry(
@@ -183,42 +193,46 @@ def retry(
     """
     changes: dict[str, Any] = {}
     if settings:
-        from keepstep.cli import spec_overrides as given
+        from keepstep.cli import spec_overrides
 
-        changes = given.parse_changes(settings)
+        changes = spec_overrides.parse_changes(settings)
     if working_dir is not None and "working_dir" in changes:
         raise BadInput("working_dir: is given with both --working-dir and --set; use one of them")
     folder = working_dir or changes.pop("working_dir", None)
-    found = None
+    new_code = None
     if folder is not None:
         from keepstep.client.submission import job_file
 
-        found = job_file.survey_working_dir(folder)
+        new_code = job_file.survey_working_dir(folder)
     client = connect(state_dir)
-    upload = _report_upload(found, as_json)
-    start = None if step is None else parse_step(job, step)
-    made = client.retry(
-        job, step=start, changes=changes, command=command or None, working_dir=found
+    upload = _report_upload(new_code, as_json)
+    start_step = None if step is None else parse_step(job, step)
+    new_job = client.retry(
+        job, step=start_step, changes=changes, command=command or None, working_dir=new_code
     )
-    _show_choices(made, as_json)
+    _show_choices(new_job, as_json)
     if "bundle" not in changes:
         from keepstep.cli.local_code import describe_old_code, describe_old_settings
 
-        remark = describe_old_code(made) if found is None else describe_old_settings(made)
+        # Warn about local changes that the retry does not get.
+        remark = describe_old_code(new_job) if new_code is None else describe_old_settings(new_job)
         if remark:
             show.print_remark(remark)
-    _print_and_follow(client, made, upload, detach, wait_for, as_json)
+    _print_and_follow(client, new_job, upload, detach, wait_for, as_json)
 
 
-def show_plan_warnings(answer: Plan, read: LoadedJobSpec) -> None:
+def show_plan_warnings(job_plan: Plan, loaded: LoadedJobSpec) -> None:
     """Print the server's warnings, and then advice on the job file."""
-    for warning in answer.get("warnings", []):  # an older server sends none
+    for warning in job_plan.get("warnings", []):  # an older server sends none
         show.print_remark(f"warning: {warning}")
-    _advise(read)
+    _print_spec_advice(loaded)
 
 
 def _show_choices(answer: Job | Plan, as_json: bool, guessed: dict[str, str] | None = None) -> None:
-    """Print what the server chose, and its caveat. An older server sends neither."""
+    """Print the values that KeepStep chose for fields that the spec left out, and its caveat.
+
+    ``guessed``: those that this client chose. An older server sends neither values nor a caveat.
+    """
     chosen = (guessed or {}) | answer.get("chosen", {})
     if chosen and not as_json:
         show.print_remark(f"chose {format_settings(chosen)}; change that with --set FIELD=VALUE")
@@ -231,38 +245,42 @@ def _show_choices(answer: Job | Plan, as_json: bool, guessed: dict[str, str] | N
         show.print_remark(answer["caveat"])
 
 
-def _advise(read: LoadedJobSpec) -> None:
+def _print_spec_advice(loaded: LoadedJobSpec) -> None:
     """Point out settings that are valid but usually mistakes."""
-    spec = read.spec
-    given = read.spec["command"]
-    command = command_line.split_command(given) if isinstance(given, str) else given
-    # Its variables need no shell.
-    if tuple(command[:-1]) == command_line.SHELL and not spec.get("sweep"):
+    spec = loaded.spec
+    written_command = loaded.spec["command"]
+    command = (
+        command_line.split_command(written_command)
+        if isinstance(written_command, str)
+        else written_command
+    )
+    runs_in_shell = tuple(command[:-1]) == command_line.SHELL
+    if runs_in_shell and not spec.get("sweep"):  # a sweep's variables need no shell
         show.print_remark(
             "command: has shell syntax, so bash runs it, and each restart repeats the script's "
             "imports. A plain command is faster"
         )
-    names = find_secrets(spec.get("env", {}))
-    if names:
+    secret_names = find_secrets(spec.get("env", {}))
+    if secret_names:
         show.print_remark(
-            f"env: move {', '.join(names)} to `secrets`, which are encrypted in the database and "
-            "masked in logs"
+            f"env: move {', '.join(secret_names)} to `secrets`, which are encrypted in the "
+            "database and masked in logs"
         )
     if find_tool(command) and base_framework(spec.get("framework", "plain")) != "pytorch":
         show.print_remark(
             "command: starts its own ranks. "
             "With `framework: pytorch`, KeepStep takes their number from it and restarts faster"
         )
-    if read.skips_folder:
+    if loaded.skips_folder:
         show.print_remark(
             "the job gets no files, because its command names no script in its folder. "
             "To upload that, add `working_dir: .`"
         )
-    if len(command) == 1 and len(words := command[0].split()) > 1:
+    if len(command) == 1 and len(command[0].split()) > 1:
         import yaml
 
         as_list = yaml.safe_dump(
-            words, default_flow_style=True, width=10**6, allow_unicode=True
+            command[0].split(), default_flow_style=True, width=10**6, allow_unicode=True
         ).strip()
         show.print_remark(
             f"command: names one program, {command[0]!r}, with spaces in its name; "
@@ -270,14 +288,14 @@ def _advise(read: LoadedJobSpec) -> None:
         )
 
 
-def _report_upload(found: FolderSurvey | None, as_json: bool) -> dict[str, Any]:
-    """Return what is uploaded and what is left out as a field for JSON.
+def _report_upload(survey: FolderSurvey | None, as_json: bool) -> dict[str, Any]:
+    """Print which files are uploaded and which are left out, unless ``as_json``.
 
-    Without ``as_json``, print it too.
+    Return the same summary as fields for the JSON output; {} if nothing is uploaded.
     """
-    if found is None:
+    if survey is None:
         return {}
-    summary = found.summary()
+    summary = survey.summary()
     if not as_json:
         show.print_upload_summary(summary)
     return {"upload": summary}
@@ -286,6 +304,7 @@ def _report_upload(found: FolderSurvey | None, as_json: bool) -> dict[str, Any]:
 def _print_and_follow(
     client: Client, job: Job, upload: dict[str, Any], detach: bool, wait_for: bool, as_json: bool
 ) -> None:
+    """Print a new job's id. Then wait for the job or follow it, unless ``detach``."""
     if as_json:
         show.print_json(job | upload)
     else:
@@ -299,11 +318,13 @@ def _print_and_follow(
             f"To change `resources`, run `keepstep cancel {job['id']}` and submit it again"
         )
     if wait_for:
-        _wait(client, job, None, as_json, quiet=True)
-    elif not detach and job.get("members"):
-        raise typer.Exit(show.EXIT_CODES[reports.follow_experiment(client, job, as_json)["state"]])
+        _wait_and_exit(client, job, timeout=None, as_json=as_json, quiet=True)
     elif not detach:
-        raise typer.Exit(show.EXIT_CODES[follow_logs(client, job, as_json=as_json)])
+        if job.get("members"):  # it is a sweep or a study
+            final_state: str = reports.follow_experiment(client, job, as_json)["state"]
+        else:
+            final_state = follow_logs(client, job, as_json=as_json)
+        raise typer.Exit(show.EXIT_CODES[final_state])
 
 
 def plan(
@@ -316,11 +337,11 @@ def plan(
     """Check a job spec without submitting it. Shows where the job would run now, or why it would
     wait.
     """
-    read = _read(choose_file(file, file_option), settings)
-    answer = connect(state_dir).plan(read)
-    _show_choices(answer, as_json, read.guessed)
-    show_plan_warnings(answer, read)
-    upload = _report_upload(read.upload, as_json)
+    loaded = _load_job_file(choose_file(file, file_option), settings)
+    answer = connect(state_dir).plan(loaded)
+    _show_choices(answer, as_json, loaded.guessed)
+    show_plan_warnings(answer, loaded)
+    upload = _report_upload(loaded.upload, as_json)
     if as_json:
         show.print_json(answer | upload)
     else:
@@ -331,7 +352,7 @@ def plan(
                 ("reason", answer["reason"]),
                 ("message", answer["message"]),
                 ("nodes", [node["name"] for node in answer["nodes"]]),
-                ("starts from", origin and f"step {origin['step']:,}"),
+                ("starts from", f"step {origin['step']:,}" if origin else None),
                 ("estimated start", show.format_time(answer["estimated_start_at"])),
             ]
         )
@@ -370,7 +391,13 @@ def ls(
     )
     if as_json:
         show.print_json_items(jobs)
-        return
+    else:
+        _print_job_table(jobs)
+
+
+def _print_job_table(jobs: Sequence[Job]) -> None:
+    """Print a row for each job. Project and user appear only if some job lacks the default."""
+    columns = ["ID", "NAME", "STATE", "REASON", "STEP", "SPEED", "RESTARTS", "AGE", "ETA"]
     rows = [
         [
             j["id"],
@@ -386,22 +413,22 @@ def ls(
         for j in jobs
     ]
     names_repeat = len({job["name"] for job in jobs}) < len(jobs)
-    first: tuple[str, ...] = (
-        ("ID", "SPEED", "STEP", "ETA") if names_repeat else ("SPEED", "STEP", "ETA", "ID")
+    # A narrow terminal keeps these columns, in this order. The id matters if names are ambiguous.
+    preferred_columns = (
+        ["ID", "SPEED", "STEP", "ETA"] if names_repeat else ["SPEED", "STEP", "ETA", "ID"]
     )
-    columns = ["ID", "NAME", "STATE", "REASON", "STEP", "SPEED", "RESTARTS", "AGE", "ETA"]
     owners = {"PROJECT": [job["project"] for job in jobs], "USER": [job["user"] for job in jobs]}
     defaults = {"PROJECT": "default", "USER": "admin"}
     for column, names in owners.items():
         if set(names) - {defaults[column], ""}:
             columns.append(column)
             rows = [[*row, name] for row, name in zip(rows, names, strict=True)]
-            first = (*first, column)
-    show.print_listing(columns, rows, (*first, "RESTARTS", "AGE", "REASON"))
+            preferred_columns.append(column)
+    show.print_listing(columns, rows, (*preferred_columns, "RESTARTS", "AGE", "REASON"))
 
 
 def _format_step(job: Job) -> int | str | None:
-    """For a set, return how many members have ended."""
+    """Return the job's step. For a sweep or a study, return how many members have ended."""
     members = job.get("members")
     if not members:  # an older server has no such field
         return job["step"]
@@ -414,13 +441,9 @@ def _format_eta(job: Job) -> str | None:
     end = job["estimated_end_at"]
     if end and job.get("cost_stop"):  # an older server has no such field
         return f"max_cost in {show.format_time_until(end)}"
-    return (
-        f"starts in {show.format_time_until(start)}"
-        if start
-        else show.format_time_until(end)
-        if end
-        else None
-    )
+    if start:
+        return f"starts in {show.format_time_until(start)}"
+    return show.format_time_until(end) if end else None
 
 
 def get(
@@ -445,12 +468,12 @@ def get(
         print_list(job, as_json, state_dir)
         return
     client = connect(state_dir)
-    found = client.get(job)
+    details = client.get(job)
     if as_json:
-        show.print_json(found)
+        show.print_json(details)
     else:
         show.print_facts(
-            list_job_facts(found, client.ranks(found["id"]), client.ledger(found["id"]))
+            list_job_facts(details, client.ranks(details["id"]), client.ledger(details["id"]))
         )
 
 
@@ -474,11 +497,9 @@ def cancel(
 
     To shorten the grace period, run it again with a smaller `--grace` or with `--force`.
     """
-    _report(
-        connect(state_dir, reason).cancel(job, grace, force),
-        "cancel requested; the job is still",
-        "CANCELLED",
-        as_json,
+    changed = connect(state_dir, reason).cancel(job, grace, force)
+    _print_request_result(
+        changed, "cancel requested; the job is still", as_json, goal_state="CANCELLED"
     )
 
 
@@ -488,12 +509,8 @@ def suspend(
     """Save a job's state and free its nodes until you resume it. `keepstep ls` shows SUSPENDED when
     the job has stopped.
     """
-    _report(
-        connect(state_dir, reason).suspend(job),
-        "suspend requested; the job is",
-        "SUSPENDED",
-        as_json,
-    )
+    changed = connect(state_dir, reason).suspend(job)
+    _print_request_result(changed, "suspend requested; the job is", as_json, goal_state="SUSPENDED")
 
 
 def resume(
@@ -503,12 +520,8 @@ def resume(
 
     A job that waits for a fault to end tries again at once.
     """
-    _report(
-        connect(state_dir, reason).resume(job),
-        "resume requested, which takes a moment; the job is",
-        None,
-        as_json,
-    )
+    changed = connect(state_dir, reason).resume(job)
+    _print_request_result(changed, "resume requested, which takes a moment; the job is", as_json)
 
 
 def set_job(
@@ -551,32 +564,34 @@ def set_job(
     if max_cost is None and not preemptible and not fields:
         raise BadInput("nothing to change; add FIELD=VALUE, `--max-cost AMOUNT` or `--preemptible`")
     client = connect(state_dir, reason)
-    done = []
+    summaries = []
     if fields:
         changed = client.change(job, fields)
-        done.append(f"changed {', '.join(fields)}")
+        summaries.append(f"changed {', '.join(fields)}")
     if any(name.startswith("secrets.") for name in fields):
-        done.append("the ranks get new secrets at their next start")
+        summaries.append("the ranks get new secrets at their next start")
     if max_cost is not None:
         changed = client.set_max_cost(job, parse_max_cost(max_cost))
-        done.append(f"max_cost is {max_cost}")
+        summaries.append(f"max_cost is {max_cost}")
     if preemptible:
         changed = client.make_preemptible(job)
-        done.append("it can be preempted, and may borrow GPUs")
-    _report(changed, "; ".join([*done, "the job is"]), None, as_json)
+        summaries.append("it can be preempted, and may borrow GPUs")
+    _print_request_result(changed, "; ".join([*summaries, "the job is"]), as_json)
 
 
-def _report(found: Job, done: str, already: str | None, as_json: bool) -> None:
-    """Print the result of a request.
+def _print_request_result(
+    job: Job, summary: str, as_json: bool, goal_state: str | None = None
+) -> None:
+    """Print ``summary`` and the job's state after a request.
 
-    In the state ``already`` there was nothing to do, and the job's message says why.
+    If the job is already in ``goal_state``, there was nothing to do, and its message says why.
     """
     if as_json:
-        show.print_json(found)
-    elif found["state"] == already:
-        show.print_line(f"{found['id']} {found['state']}: {show.format_message(found)}")
+        show.print_json(job)
+    elif job["state"] == goal_state:
+        show.print_line(f"{job['id']} {job['state']}: {show.format_message(job)}")
     else:
-        show.print_line(f"{found['id']}: {done} {found['state']}")
+        show.print_line(f"{job['id']}: {summary} {job['state']}")
 
 
 def delete(
@@ -607,26 +622,33 @@ def wait(
     If the server or database is unavailable for a while, this keeps waiting. Exit codes: 0
     SUCCEEDED, 1 FAILED, 3 CANCELLED, 4 timeout, 2 any other error.
     """
-    _wait(connect(state_dir), job, timeout, as_json, quiet=False)
+    _wait_and_exit(connect(state_dir), job, timeout, as_json, quiet=False)
 
 
-def _wait(
+def _wait_and_exit(
     client: Client, job: str | Job, timeout: float | None, as_json: bool, quiet: bool
 ) -> None:
-    found = client.wait(job, timeout, _remark_suspended)
+    """Wait until the job ends, print how it ended, and exit with the code for its state.
+
+    ``quiet``: print no text for a success without warnings.
+    """
+    ended_job = client.wait(job, timeout, _remark_suspended)
     if as_json:
-        show.print_json(found)
-    elif not quiet or found["state"] != "SUCCEEDED" or found["warnings"]:
-        show.print_line(f"{found['id']} {found['state']}: {show.format_message(found)}")
+        show.print_json(ended_job)
+    elif not quiet or ended_job["state"] != "SUCCEEDED" or ended_job["warnings"]:
+        show.print_line(f"{ended_job['id']} {ended_job['state']}: {show.format_message(ended_job)}")
         sys.stdout.flush()  # keeps the order if both streams go to one file
-        show.print_closing_remarks(found)
-    raise typer.Exit(show.EXIT_CODES[found["state"]])
+        show.print_closing_remarks(ended_job)
+    raise typer.Exit(show.EXIT_CODES[ended_job["state"]])
 
 
 def _remark_suspended(job: Job) -> None:
-    if job["state"] == "SUSPENDED" and job["reason"] != "Suspended":
+    """Say why the wait goes on, if the job is suspended."""
+    if job["state"] != "SUSPENDED":
+        return
+    if job["reason"] != "Suspended":  # its message names the cause, such as a cost limit
         show.print_remark(f"{job['id']} is {show.format_message(job)}; still waiting")
-    elif job["state"] == "SUSPENDED":
+    else:
         show.print_remark(
             f"{job['id']} is suspended; still waiting. "
             "Continue it with `keepstep resume`, or end it with `keepstep cancel`"
@@ -643,8 +665,8 @@ def drill(
     state_dir: StateDir = None,
 ) -> None:
     """Inject a real fault into a running job. Use this to test that it recovers."""
-    done = connect(state_dir).drill(job, fault, rank)
+    result = connect(state_dir).drill(job, fault, rank)
     if as_json:
-        show.print_json(done)
+        show.print_json(result)
     else:
-        show.print_line(done["message"])
+        show.print_line(result["message"])

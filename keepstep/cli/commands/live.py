@@ -11,7 +11,6 @@ from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from importlib.util import find_spec
-from itertools import groupby
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -28,22 +27,28 @@ def stacks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> 
     """Show what every rank does now, as Python stacks. Ranks with equal stacks appear together. The
     job does not pause.
     """
-    found = connect(state_dir).stacks(job)
+    rank_stacks = connect(state_dir).stacks(job)
     if as_json:
-        show.print_json_items(found)
+        show.print_json_items(rank_stacks)
     else:
-        print("\n\n".join(f"{_format_ranks(stack['ranks'])}\n{stack['text']}" for stack in found))
+        print(
+            "\n\n".join(
+                f"{_format_ranks(stack['ranks'])}\n{stack['text']}" for stack in rank_stacks
+            )
+        )
 
 
 def _format_ranks(numbers: list[int]) -> str:
-    """Return "ranks 0-2, 5"."""
-    runs = [
-        [number for _, number in run]
-        for _, run in groupby(enumerate(numbers), lambda pair: pair[1] - pair[0])
-    ]
-    return f"rank{'s' * (len(numbers) > 1)} " + ", ".join(
-        f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in runs
-    )
+    """Format sorted ranks with ranges, such as "ranks 0-2, 5"."""
+    runs: list[list[int]] = []
+    for number in numbers:
+        if runs and runs[-1][-1] == number - 1:
+            runs[-1].append(number)
+        else:
+            runs.append([number])
+    ranges = [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs]
+    noun = "ranks" if len(numbers) > 1 else "rank"
+    return f"{noun} {', '.join(ranges)}"
 
 
 def exec_command(
@@ -70,11 +75,9 @@ def exec_command(
     Ctrl-C interrupts it, and a second Ctrl-C kills it. When it ends or you leave, KeepStep kills
     all that it has started. The exit code is the command's, or 2 if KeepStep has an error.
     """
-    terminal = (
-        _window_size()
-        if find_spec("termios") and os.isatty(0) and sys.stdout.isatty() and not as_json
-        else None
-    )
+    # Windows has no termios.
+    is_interactive = find_spec("termios") and os.isatty(0) and sys.stdout.isatty()
+    terminal = _window_size() if is_interactive and not as_json else None
     if terminal and re.fullmatch(r"[A-Za-z0-9.+_-]{1,100}", os.environ.get("TERM", "")):
         terminal["term"] = os.environ["TERM"]
     with (
@@ -90,7 +93,7 @@ def exec_command(
                 sys.stderr.buffer.write(b64decode(piece["stderr"]))
             sys.stdout.flush()
             sys.stderr.flush()
-    raise typer.Exit(piece["exit_code"] or 0)
+    raise typer.Exit(piece["exit_code"] or 0)  # the last piece has it
 
 
 def _window_size() -> dict[str, Any]:
@@ -99,6 +102,7 @@ def _window_size() -> dict[str, Any]:
 
 
 def _send_input(running: ExecHandle) -> None:
+    """Pass our standard input to the command until it ends."""
     with suppress(ClientError):  # the reader of the output reports it
         with suppress(OSError):
             while data := os.read(0, 1 << 16):
@@ -111,7 +115,7 @@ def _attach_terminal(running: ExecHandle, has_terminal: bool) -> Iterator[None]:
     """Pass keys, signals and the size of the window to the command."""
 
     def interrupt(*_: object) -> None:
-        signal.signal(signal.SIGINT, leave)
+        signal.signal(signal.SIGINT, leave)  # a second Ctrl-C ends the command
         running.interrupt()
 
     def leave(number: int, _: object) -> None:
@@ -127,5 +131,6 @@ def _attach_terminal(running: ExecHandle, has_terminal: bool) -> Iterator[None]:
             undo.callback(termios.tcsetattr, 0, termios.TCSADRAIN, termios.tcgetattr(0))
             tty.setraw(0, termios.TCSADRAIN)  # keeps what you have typed ahead
         for number, handler in handlers.items():
-            undo.callback(signal.signal, number, signal.signal(number, handler))
+            previous_handler = signal.signal(number, handler)
+            undo.callback(signal.signal, number, previous_handler)
         yield

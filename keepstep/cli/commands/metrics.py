@@ -51,12 +51,8 @@ def metrics(
     client = connect(state_dir)
     names = name or ()
     job_id = client.get(job)["id"]
-    known = [metric["name"] for metric in client.metrics(job_id, points=1)] if names else []
-    if known and (unknown := sorted(set(names) - set(known))):
-        raise BadInput(
-            f"--name: the job has no metric {unknown[0]!r}; "
-            f"it has {', '.join(map(repr, known[:20]))}"
-        )
+    if names:
+        _require_metrics(client, job_id, names)
     if as_csv or tensorboard:
         values = (
             client.metric_values(job_id, names, from_step)
@@ -64,34 +60,39 @@ def metrics(
             else client.metrics(job_id, names, from_step, points)
         )
         if tensorboard:
-            _export(values, tensorboard / Path(job_id).name, as_json)
+            _export_to_tensorboard(values, tensorboard / Path(job_id).name, as_json)
         else:
             _print_csv(values)
     elif as_json:
         show.print_json_items(client.metrics(job_id, names, from_step, points))
     else:
-        _print_table(
-            client,
-            job_id,
-            client.metrics(job_id, names, from_step, TREND_POINTS if points is None else points),
+        trend_points = TREND_POINTS if points is None else points
+        _print_table(client, job_id, client.metrics(job_id, names, from_step, trend_points))
+
+
+def _require_metrics(client: Client, job_id: str, names: Sequence[str]) -> None:
+    """Raise BadInput if the job has metrics, but lacks one of ``names``."""
+    job_names = [metric["name"] for metric in client.metrics(job_id, points=1)]
+    unknown_names = sorted(set(names) - set(job_names))
+    if job_names and unknown_names:
+        raise BadInput(
+            f"--name: the job has no metric {unknown_names[0]!r}; "
+            f"it has {', '.join(map(repr, job_names[:20]))}"
         )
 
 
-def _print_table(client: Client, job_id: str, found: Sequence[Metric]) -> None:
-    if not found:
+def _print_table(client: Client, job_id: str, curves: Sequence[Metric]) -> None:
+    """Print each metric's last, lowest and highest value, and its trend."""
+    if not curves:
         show.print_remark("No metrics found. A script reports them with run.step(loss=...).")
         return
-    last = {  # the last point of a curve may be a mean, so ask for its step alone
-        (metric["name"], step): metric["points"][0][2]
-        for step in {metric["points"][-1][0] for metric in found}
-        for metric in client.metrics(job_id, from_step=step, to_step=step)
-    }
+    last_values = _fetch_last_values(client, job_id, curves)
     rows = []
-    for metric in found:
+    for metric in curves:
         steps, _, means, lows, highs = zip(*metric["points"], strict=True)
         finite = [value for value in lows + highs if value is not None]
         figures = (
-            last.get((metric["name"], steps[-1]), means[-1]),
+            last_values.get((metric["name"], steps[-1]), means[-1]),
             min(finite, default=None),
             max(finite, default=None),
         )
@@ -99,14 +100,31 @@ def _print_table(client: Client, job_id: str, found: Sequence[Metric]) -> None:
             [
                 show.escape_line(metric["name"]),
                 steps[-1],
-                *(f"{_number(value):.6g}" for value in figures),
+                *(f"{_none_to_nan(value):.6g}" for value in figures),
                 _draw_sparkline(means),
             ]
         )
     show.print_table(["METRIC", "STEP", "LAST", "MIN", "MAX", "TREND"], rows, cut=["METRIC"])
 
 
+def _fetch_last_values(
+    client: Client, job_id: str, curves: Sequence[Metric]
+) -> dict[tuple[str, int], float | None]:
+    """Return the exact values at the curves' last steps, by (name, step).
+
+    The last point of a curve may be a mean of several steps, so this asks for its step alone.
+    """
+    last_points = [metric["points"][-1] for metric in curves]
+    values = {}
+    for step in {step for step, *_ in last_points}:
+        for metric in client.metrics(job_id, from_step=step, to_step=step):
+            _, _, value, _, _ = metric["points"][0]
+            values[metric["name"], step] = value
+    return values
+
+
 def _draw_sparkline(values: Sequence[float | None]) -> str:
+    """Draw each value as a bar character. None, which means NaN or infinite, becomes "!"."""
     finite = [value for value in values if value is not None] or [0.0]
     low = min(finite)
     span = max(finite) - min(finite) or 1.0
@@ -116,25 +134,25 @@ def _draw_sparkline(values: Sequence[float | None]) -> str:
     )
 
 
-def _print_csv(found: Iterable[Metric]) -> None:
+def _print_csv(curves: Iterable[Metric]) -> None:
     rows = (
-        [metric["name"], step, at, *map(_number, values)]
-        for metric in found
+        [metric["name"], step, at, *map(_none_to_nan, values)]
+        for metric in curves
         for step, at, *values in metric["points"]
     )
     show.print_csv(["name", "step", "time", "value", "min", "max"], rows)
 
 
-def _export(found: Iterable[Metric], folder: Path, as_json: bool) -> None:
+def _export_to_tensorboard(curves: Iterable[Metric], folder: Path, as_json: bool) -> None:
     """Write an event file. It replaces earlier exports, so that no step appears twice."""
-    earlier = set(folder.glob(f"events.out.tfevents.*{EVENTS_SUFFIX}"))
+    earlier_files = set(folder.glob(f"events.out.tfevents.*{EVENTS_SUFFIX}"))
     try:
-        count = _write_events(found, folder)
-    except BaseException:
-        for file in set(folder.glob(f"events.out.tfevents.*{EVENTS_SUFFIX}")) - earlier:
+        count = _write_events(curves, folder)
+    except BaseException:  # remove the unfinished file, and keep the earlier exports
+        for file in set(folder.glob(f"events.out.tfevents.*{EVENTS_SUFFIX}")) - earlier_files:
             file.unlink()
         raise
-    for file in earlier:
+    for file in earlier_files:
         file.unlink()
     if as_json:
         show.print_json({"folder": str(folder), "values": count})
@@ -145,7 +163,8 @@ def _export(found: Iterable[Metric], folder: Path, as_json: bool) -> None:
         )
 
 
-def _write_events(found: Iterable[Metric], folder: Path) -> int:
+def _write_events(curves: Iterable[Metric], folder: Path) -> int:
+    """Write the curves to a new TensorBoard event file, and return the number of values."""
     try:
         from tensorboard.compat.proto.event_pb2 import Event
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
@@ -158,15 +177,15 @@ def _write_events(found: Iterable[Metric], folder: Path) -> int:
     with closing(
         EventFileWriter(str(folder), max_queue_size=10_000, filename_suffix=EVENTS_SUFFIX)
     ) as writer:
-        for metric in found:
+        for metric in curves:
             count += len(metric["points"])
             for step, at, value, _, _ in metric["points"]:
-                summary = {"value": [{"tag": metric["name"], "simple_value": _number(value)}]}
+                summary = {"value": [{"tag": metric["name"], "simple_value": _none_to_nan(value)}]}
                 writer.add_event(
                     Event(step=step, wall_time=show.parse_time(at).timestamp(), summary=summary)
                 )
     return count
 
 
-def _number(value: float | None) -> float:
+def _none_to_nan(value: float | None) -> float:
     return math.nan if value is None else value

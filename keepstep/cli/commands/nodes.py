@@ -1,4 +1,4 @@
-"""node list, add, get, cordon, uncordon, drain, check, clear and reset-breaker."""
+"""The commands of the group `keepstep node`, such as `list`, `drain` and `check`."""
 
 from __future__ import annotations
 
@@ -34,50 +34,59 @@ NodeReasonOption = Annotated[
 NoWaitOption = Annotated[
     bool, typer.Option("-d", "--detach", help="Return at once instead of waiting.")
 ]
-EXPLAINED = 10  # nodes below a list
-HISTORY = 20  # events
+MAX_EXPLAINED_NODES = 10  # below the list
+MAX_HISTORY_EVENTS = 20
 
 
 @node.command("list")
 def nodes(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """List the nodes, and explain those that are not healthy."""
     client = connect(state_dir)
-    items = client.nodes()
+    workers = client.nodes()
     if as_json:
-        show.print_json_items(items)
+        show.print_json_items(workers)
         return
-    extra = {
-        "GPU TYPE": [n.get("gpu_type") for n in items],
-        "LABELS": [_format_labels(n) for n in items],
+    _print_node_table(workers)
+    # A machine with several workers is explained once.
+    unhealthy_by_name = {
+        worker["name"]: worker for worker in workers if worker["status"] != "healthy"
     }
-    if len({n["name"] for n in items}) < len(items):  # a machine has several workers
-        extra = {"ADDRESS": [n["address"] for n in items], **extra}
-    extra = {name: cells for name, cells in extra.items() if any(cells)}
-    rows = [
-        [
-            n["name"],
-            n["status"],
-            show.format_age(n["since"]),
-            len(n["jobs"]),
-            *_format_free_capacity(n),
-        ]
-        for n in items
-    ]
-    show.print_table(
-        ["NAME", "STATUS", "FOR", "JOBS", "FREE CPUS", "FREE GPUS", "FREE GiB", *extra],
-        [[*row, *cells] for row, *cells in zip(rows, *extra.values(), strict=True)],
-        cut=extra.keys() & {"LABELS"},
-    )
-    sick = list({n["name"]: n for n in items if n["status"] != "healthy"}.values())
-    for found in sick[:EXPLAINED]:
+    unhealthy = list(unhealthy_by_name.values())
+    for worker in unhealthy[:MAX_EXPLAINED_NODES]:
         print()
-        _explain(found)
-    if len(sick) > EXPLAINED:
+        _explain_status(worker)
+    if len(unhealthy) > MAX_EXPLAINED_NODES:
         show.print_line(
-            f"\n{len(sick) - EXPLAINED} more nodes are not healthy. "
+            f"\n{len(unhealthy) - MAX_EXPLAINED_NODES} more nodes are not healthy. "
             "`keepstep node get NODE` explains each."
         )
-    print_cluster_warnings(items, client.cluster()["alarms"])
+    print_cluster_warnings(workers, client.cluster()["alarms"])
+
+
+def _print_node_table(workers: Sequence[Node]) -> None:
+    """Print a row for each worker. An optional column appears only if some cell has a value."""
+    optional_columns: dict[str, list[str | None]] = {}
+    if len({worker["name"] for worker in workers}) < len(workers):  # a machine has several workers
+        optional_columns["ADDRESS"] = [worker["address"] for worker in workers]
+    optional_columns["GPU TYPE"] = [worker.get("gpu_type") for worker in workers]
+    optional_columns["LABELS"] = [_format_labels(worker) for worker in workers]
+    shown_columns = {name: cells for name, cells in optional_columns.items() if any(cells)}
+    rows = [
+        [
+            worker["name"],
+            worker["status"],
+            show.format_age(worker["since"]),
+            len(worker["jobs"]),
+            *_format_free_capacity(worker),
+            *(cells[index] for cells in shown_columns.values()),
+        ]
+        for index, worker in enumerate(workers)
+    ]
+    show.print_table(
+        ["NAME", "STATUS", "FOR", "JOBS", "FREE CPUS", "FREE GPUS", "FREE GiB", *shown_columns],
+        rows,
+        cut=["LABELS"] if "LABELS" in shown_columns else [],
+    )
 
 
 @node.command()
@@ -113,58 +122,52 @@ def show_invitation(invitation: Invitation) -> None:
 def get(name: NodeArgument, as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """Show a node's health, last check and history."""
     client = connect(state_dir)
-    found = client.node(name)
-    _print_node(found, as_json)
+    node_info = client.node(name)
+    _print_node(node_info, as_json)
     if as_json:
         return
     print()
-    free = (
-        "{} CPUs, {} GPUs, {} GiB".format(*_format_free_capacity(found))
-        if found["cpus"]
-        else "nothing: it is not a worker"
-    )
-    show.print_facts(
-        [
-            (
-                "address",
-                f"{found['address']}, Ray id {found['id'][:12]}{', head' if found['head'] else ''}",
-            ),
-            ("free", free),
-            *(
-                (name, value)
-                for name, value in (
-                    ("GPU type", found.get("gpu_type")),
-                    ("labels", _format_labels(found)),
-                )
-                if value
-            ),
-            ("jobs", found["jobs"]),
-            ("warm", _format_warm_launchers(found)),
-            *(
-                ("cordon", f"by {c['owner']} since {show.format_time(c['at'])}")
-                for c in found["cordons"]
-            ),
-            *(
-                ("goes away", show.format_time(c["deadline"]))
-                for c in found["cordons"]
-                if c["deadline"]
-            ),
-            *(fact for condition in found["conditions"] for fact in _describe_condition(condition)),
-            *(("not checked", text) for text in found.get("unavailable_checks", ())),
-            ("last check", _describe_check(found["last_check"])),
-        ]
-    )
-    if found["history"]:
+    show.print_facts(_list_node_facts(node_info))
+    if node_info["history"]:
         print()
-        events = found["history"][-HISTORY:]
-        show.print_table(
-            ["AT", "BY", "EVENT"],
+        rows = [
             [
-                [show.format_time(e["at"]), e["actor"], f"{e['reason']}: {e['message']}"]
-                for e in events
-            ],
-        )
-    print_cluster_warnings([found], client.cluster()["alarms"])
+                show.format_time(event["at"]),
+                event["actor"],
+                f"{event['reason']}: {event['message']}",
+            ]
+            for event in node_info["history"][-MAX_HISTORY_EVENTS:]
+        ]
+        show.print_table(["AT", "BY", "EVENT"], rows)
+    print_cluster_warnings([node_info], client.cluster()["alarms"])
+
+
+def _list_node_facts(node_info: Node) -> list[tuple[str, Any]]:
+    """Return the (label, value) lines of `keepstep node get`."""
+    head_note = ", head" if node_info["head"] else ""
+    facts: list[tuple[str, Any]] = [
+        ("address", f"{node_info['address']}, Ray id {node_info['id'][:12]}{head_note}")
+    ]
+    if node_info["cpus"]:
+        cpus, gpus, memory = _format_free_capacity(node_info)
+        facts.append(("free", f"{cpus} CPUs, {gpus} GPUs, {memory} GiB"))
+    else:
+        facts.append(("free", "nothing: it is not a worker"))
+    if node_info.get("gpu_type"):
+        facts.append(("GPU type", node_info["gpu_type"]))
+    labels = _format_labels(node_info)
+    if labels:
+        facts.append(("labels", labels))
+    facts.append(("jobs", node_info["jobs"]))
+    facts.append(("warm", _format_warm_launchers(node_info)))
+    cordons = node_info["cordons"]
+    facts += [("cordon", f"by {c['owner']} since {show.format_time(c['at'])}") for c in cordons]
+    facts += [("goes away", show.format_time(c["deadline"])) for c in cordons if c["deadline"]]
+    for condition in node_info["conditions"]:
+        facts += _describe_condition(condition)
+    facts += [("not checked", text) for text in node_info.get("unavailable_checks", ())]
+    facts.append(("last check", _describe_check(node_info["last_check"])))
+    return facts
 
 
 @node.command()
@@ -213,16 +216,17 @@ def drain(
     With --deadline, a job that cannot move in time saves its state and returns to the queue.
     """
     client = connect(state_dir)
-    found = client.drain(
-        name, reason, None if deadline is None else _parse_seconds(deadline, "--deadline")
-    )
+    deadline_s = None if deadline is None else _parse_seconds(deadline, "--deadline")
+    node_info = client.drain(name, reason, deadline_s)
     if not detach:
-        what = "its jobs to move. Each keeps running here until another node is ready for it" + (
-            ", or the deadline is near" if deadline else ""
+        waiting_for = "its jobs to move. Each keeps running here until another node is ready for it"
+        if deadline:
+            waiting_for += ", or the deadline is near"
+        node_info = _wait_while(
+            client, node_info, lambda n: n["status"] == "draining", waiting_for, as_json
         )
-        found = _wait(client, found, lambda n: n["status"] == "draining", what, as_json)
-    _print_node(found, as_json)
-    if found["wish"] != "draining":
+    _print_node(node_info, as_json)
+    if node_info["wish"] != "draining":  # someone has stopped the drain
         raise typer.Exit(1)
 
 
@@ -233,7 +237,8 @@ def _parse_seconds(text: str, option: str) -> float:
             f"{option}: {text!r} is not a time from now; "
             "use seconds, or a number with s, m or h, such as 2m"
         )
-    return float(match[1]) * {"m": 60, "min": 60, "h": 3600}.get(match[2], 1)
+    number, unit = match.groups()
+    return float(number) * {"m": 60, "min": 60, "h": 3600}.get(unit, 1)
 
 
 @node.command()
@@ -251,25 +256,25 @@ def check(
     passes.
     """
     client = connect(state_dir)
-    before = client.node(name)["last_check"]
-    found = client.check_node(name, reason)
+    previous_check = client.node(name)["last_check"]
+    node_info = client.check_node(name, reason)
     if not detach:
-        found = _wait(
+        node_info = _wait_while(
             client,
-            found,
+            node_info,
             lambda n: n["pending_check"] is not None,
-            f"the {found['pending_check']} check",
+            f"the {node_info['pending_check']} check",
             as_json,
         )
-    result = found["last_check"] if found["last_check"] != before else None
-    if result is not None and not as_json:
+    new_check = node_info["last_check"] if node_info["last_check"] != previous_check else None
+    if new_check is not None and not as_json:
         show.print_table(
             ["CHECK", "RESULT", "DETAILS"],
-            [[r["name"], r["status"], r["message"]] for r in result["results"]],
+            [[r["name"], r["status"], r["message"]] for r in new_check["results"]],
         )
         print()
-    _print_node(found, as_json)
-    if not detach and (result is None or result["status"] != "passed"):
+    _print_node(node_info, as_json)
+    if not detach and (new_check is None or new_check["status"] != "passed"):
         raise typer.Exit(1)
 
 
@@ -308,117 +313,115 @@ def print_cluster_warnings(items: Sequence[Node], alarms: Sequence[Alarm]) -> No
     """Print the problems of the whole cluster."""
     for alarm in alarms:
         show.print_line(f"\nALARM since {show.format_time(alarm['since'])}: {alarm['message']}")
-    if any(found["stale"] for found in items):
+    if any(node_info["stale"] for node_info in items):
         show.print_line("\nThe server cannot reach Ray, so this is the last state that was saved.")
 
 
-def _wait(
-    client: Client, found: Node, lasts: Callable[[Node], bool], what: str, quiet: bool
+def _wait_while(
+    client: Client, node_info: Node, is_busy: Callable[[Node], bool], waiting_for: str, quiet: bool
 ) -> Node:
-    if lasts(found) and not quiet:
-        show.print_remark(f"{found['name']}: waiting for {what}. Ctrl-C only stops waiting")
-    while lasts(found):
+    """Poll the node for as long as ``is_busy`` holds, and return its newest state."""
+    if is_busy(node_info) and not quiet:
+        show.print_remark(
+            f"{node_info['name']}: waiting for {waiting_for}. Ctrl-C only stops waiting"
+        )
+    while is_busy(node_info):
         time.sleep(POLL_S)
         with suppress(ServerDown):  # the request is saved, so the next server continues it
-            found = client.node(found["name"])
-    return found
+            node_info = client.node(node_info["name"])
+    return node_info
 
 
-def _print_node(found: Node, as_json: bool) -> None:
+def _print_node(node_info: Node, as_json: bool) -> None:
     if as_json:
-        show.print_json(found)
+        show.print_json(node_info)
     else:
-        _explain(found)
+        _explain_status(node_info)
 
 
-def _explain(found: Node) -> None:
-    if found["status"] == "healthy":
-        show.print_line(
-            " ".join(
-                filter(None, (f"{found['name']} is healthy.", found["why"], found["next_step"]))
-            )
-        )
+def _explain_status(node_info: Node) -> None:
+    if node_info["status"] == "healthy":
+        sentences = (f"{node_info['name']} is healthy.", node_info["why"], node_info["next_step"])
+        show.print_line(" ".join(filter(None, sentences)))
         return
     show.print_line(
-        f"{found['name']}: {found['status']} since {show.format_time(found['since'])} "
-        f"({show.format_age(found['since'])} ago)"
+        f"{node_info['name']}: {node_info['status']} since {show.format_time(node_info['since'])} "
+        f"({show.format_age(node_info['since'])} ago)"
     )
     show.print_facts(
         [
-            ("  why", found["why"]),
-            ("  next", found["next_step"]),
-            ("  to do", found["remedy"] or "Nothing."),
+            ("  why", node_info["why"]),
+            ("  next", node_info["next_step"]),
+            ("  to do", node_info["remedy"] or "Nothing."),
         ]
     )
 
 
-def _format_free_capacity(found: Node) -> list[str | None]:
+def _format_free_capacity(node_info: Node) -> list[str | None]:
     """Return the cores, GPUs and GiB that a new job could get, each out of the node's total."""
-    if not found["cpus"]:
+    if not node_info["cpus"]:  # it is not a worker
         return [None] * 3
-    faulty = len(
-        {
-            c["subject"]
-            for c in found["conditions"]
-            if c["subject"].startswith("GPU ") and c["action"] in ("cordon", "drain")
-        }
-    )
-    faulty = min(faulty, found["gpus"])  # the monitor also sees GPUs that the node does not offer
-    free_gpus = min(found["free_gpus"], found["gpus"] - faulty)
-    pairs = [
-        (found["free_cpus"], found["cpus"]),
-        (free_gpus, found["gpus"]),
-        (found["free_memory_gb"], found["memory_gb"]),
+    faulty_gpus = {
+        condition["subject"]
+        for condition in node_info["conditions"]
+        if condition["subject"].startswith("GPU ") and condition["action"] in ("cordon", "drain")
+    }
+    # The monitor also sees GPUs that the node does not offer.
+    faulty_count = min(len(faulty_gpus), node_info["gpus"])
+    free_gpus = min(node_info["free_gpus"], node_info["gpus"] - faulty_count)
+    free_and_total = [
+        (node_info["free_cpus"], node_info["cpus"]),
+        (free_gpus, node_info["gpus"]),
+        (node_info["free_memory_gb"], node_info["memory_gb"]),
     ]
-    if found["wish"] != "schedulable" or any(
-        c["type"] == "StorageNotShared" for c in found["conditions"]
-    ):
-        pairs = [(0, total) for _, total in pairs]
-    cpus, gpus, memory = (f"{round(free, 1):.4g}/{round(total, 1):.4g}" for free, total in pairs)
-    return [cpus, f"{gpus} ({faulty} faulty)" if faulty else gpus, memory]
+    lacks_storage = any(c["type"] == "StorageNotShared" for c in node_info["conditions"])
+    if node_info["wish"] != "schedulable" or lacks_storage:  # it takes no jobs, so nothing is free
+        free_and_total = [(0, total) for _, total in free_and_total]
+    cpus, gpus, memory = (
+        f"{round(free, 1):.4g}/{round(total, 1):.4g}" for free, total in free_and_total
+    )
+    return [cpus, f"{gpus} ({faulty_count} faulty)" if faulty_count else gpus, memory]
 
 
-def _format_labels(found: Node) -> str | None:
+def _format_labels(node_info: Node) -> str | None:
     """Return the labels other than the GPU type."""
-    pairs = sorted(found["labels"].items())
-    return (
-        " ".join(
-            f"{name}={value}"
-            for name, value in pairs
-            if name not in ("gpu_type", "ray.io/accelerator-type")
+    labels = [
+        f"{name}={value}"
+        for name, value in sorted(node_info["labels"].items())
+        if name not in ("gpu_type", "ray.io/accelerator-type")
+    ]
+    return " ".join(labels) or None
+
+
+def _format_warm_launchers(node_info: Node) -> str:
+    """List what each of the node's warm launchers has imported, with its memory."""
+    launchers = node_info["usage"]["warm_launchers"] if node_info["usage"] else []
+    descriptions = []
+    for launcher in launchers:
+        imports = " + ".join([launcher["framework"], *launcher.get("libraries", [])])
+        descriptions.append(
+            f"{imports} ({launcher['memory_mb']} MiB{'' if launcher['ready'] else ', importing'})"
         )
-        or None
-    )
+    return ", ".join(descriptions)
 
 
-def _format_warm_launchers(found: Node) -> str:
-    launchers = found["usage"]["warm_launchers"] if found["usage"] else []
-    shown = []
-    for one in launchers:
-        imports = " + ".join([one["framework"], *one.get("libraries", [])])
-        shown.append(f"{imports} ({one['memory_mb']} MiB{'' if one['ready'] else ', importing'})")
-    return ", ".join(shown)
+def _describe_condition(condition: Condition) -> list[tuple[str, Any]]:
+    since = show.format_time(condition["since"])
+    heading = f"{condition['type']} ({condition['severity']}) since {since}"
+    facts = [("condition", f"{heading}\n{condition['message']}")]
+    if condition["evidence"]:
+        facts.append(("  evidence", condition["evidence"]))
+    return facts
 
 
-def _describe_condition(c: Condition) -> list[tuple[str, Any]]:
-    evidence = [("  evidence", c["evidence"])] if c["evidence"] else []
-    return [
-        (
-            "condition",
-            f"{c['type']} ({c['severity']}) since {show.format_time(c['since'])}\n{c['message']}",
-        ),
-        *evidence,
-    ]
-
-
-def _describe_check(last: Check | None) -> str | None:
-    if last is None:
+def _describe_check(check: Check | None) -> str | None:
+    """Return a line with the outcome of a node's check, and one for each of its problems."""
+    if check is None:
         return None
+    outcome = f"{check['status']} at {show.format_time(check['at'])} ({check['level']})"
     problems = [
-        f"{r['name']}: {r['message']}"
-        for r in last["results"]
-        if r["status"] in ("failed", "unknown")
+        f"{result['name']}: {result['message']}"
+        for result in check["results"]
+        if result["status"] in ("failed", "unknown")
     ]
-    return "\n".join(
-        [f"{last['status']} at {show.format_time(last['at'])} ({last['level']})", *problems]
-    )
+    return "\n".join([outcome, *problems])

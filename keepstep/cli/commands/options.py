@@ -43,7 +43,8 @@ RankOption = Annotated[int | None, typer.Option(help="Show only this rank.")]
 
 def connect(state_dir: Path | None, reason: str = "") -> Client:
     """Return a client for the server in KEEPSTEP_SERVER, or else for the one of the state folder.
-    Raises ServerDown, SettingsError.
+
+    ``reason``: why the user makes a change, for the audit log. Raises ServerDown, SettingsError.
     """
     client = Client(state_dir=state_dir, reason=reason)
     url = urlsplit(client.address)
@@ -68,10 +69,19 @@ def choose_file(argument: Path | None, option: Path | None) -> Path:
     return file
 
 
+def read_secret(prompt: str) -> str:
+    """Ask for a secret without echoing it. Without a terminal, read a line of standard input."""
+    if sys.stdin.isatty():
+        return str(typer.prompt(prompt, hide_input=True, err=True)).strip()
+    return sys.stdin.readline().strip()
+
+
 def parse_max_cost(text: str) -> float | None:
-    """Parse the value of --max-cost. Raises BadInput."""
-    if text != "none" and not re.fullmatch(r"\d{1,13}(\.\d{1,12})?", text):
+    """Parse the value of --max-cost. None means no limit. Raises BadInput."""
+    if text == "none":
+        return None
+    if not re.fullmatch(r"\d{1,13}(\.\d{1,12})?", text):
         raise BadInput(
             f"--max-cost: {text!r} is not an amount; use a number such as 500 or 12.50, or none"
         )
-    return None if text == "none" else float(text)
+    return float(text)

@@ -37,26 +37,28 @@ def profile(
         raise BadInput("--list downloads nothing. Leave out --list, or --download and --output")
     client = connect(state_dir)
     if listing:
-        _list(client, job, as_json)
+        _print_profiles(client, job, as_json)
         return
     job = client.get(job)["id"]
     if download is None:
         download = client.profile(job, rank)["id"]
         show.print_remark(f"Profile {download}: waiting for five steps of rank {rank}")
-    found = client.wait_for_profile(job, download)
-    file = client.download_profile(job, download, output) if found["state"] == "READY" else None
+    finished = client.wait_for_profile(job, download)
+    file = client.download_profile(job, download, output) if finished["state"] == "READY" else None
     if as_json:
-        show.print_json({**found, "saved_as": file and str(file)})
+        show.print_json({**finished, "saved_as": str(file) if file else None})
     elif file:
-        viewer = "https://ui.perfetto.dev" if str(found["file"]).endswith(".json.gz") else "XProf"
+        viewer = (
+            "https://ui.perfetto.dev" if str(finished["file"]).endswith(".json.gz") else "XProf"
+        )
         show.print_line(f"Saved {file} ({format_bytes(file.stat().st_size)}). Open it in {viewer}")
     else:
-        show.print_remark(f"No trace: {found['problem']}")
+        show.print_remark(f"No trace: {finished['problem']}")
     if file is None:
         raise typer.Exit(1)
 
 
-def _list(client: Client, job: str, as_json: bool) -> None:
+def _print_profiles(client: Client, job: str, as_json: bool) -> None:
     items = client.profiles(job)
     if as_json:
         show.print_json_items(items)
@@ -65,13 +67,13 @@ def _list(client: Client, job: str, as_json: bool) -> None:
         ["ID", "RANK", "STATE", "STEPS", "SIZE", "PROBLEM"],
         [
             [
-                p["id"],
-                p["rank"],
-                p["state"],
-                p["steps"],
-                p["bytes"] and format_bytes(p["bytes"]),
-                p["problem"],
+                item["id"],
+                item["rank"],
+                item["state"],
+                item["steps"],
+                item["bytes"] and format_bytes(item["bytes"]),
+                item["problem"],
             ]
-            for p in items
+            for item in items
         ],
     )

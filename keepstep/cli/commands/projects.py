@@ -70,10 +70,7 @@ def set_project(
     """Create a project, or change it. What you leave out stays as it is. Only for admins."""
     changes: dict[str, Any] = {} if weight is None else {"weight": weight}
     if quota:
-        parts = (text.replace("=", ":").rpartition(":") for text in quota if text != NONE)
-        changes["quota"] = {
-            kind or "any": _parse_gpu_count("--quota", gpus) for kind, _, gpus in parts
-        }
+        changes["quota"] = _parse_quota(quota)
     if limit is not None:
         changes["limit"] = None if limit == NONE else _parse_gpu_count("--limit", limit)
     if path:
@@ -87,6 +84,16 @@ def set_project(
         show.print_json(changed)
     else:
         _print_projects([changed])
+
+
+def _parse_quota(texts: Sequence[str]) -> dict[str, int]:
+    """Parse values of --quota, such as 32, H100:16 or H100=16, into GPUs by type."""
+    quota = {}
+    for text in texts:
+        if text != NONE:
+            gpu_type, _, count = text.replace("=", ":").rpartition(":")
+            quota[gpu_type or "any"] = _parse_gpu_count("--quota", count)
+    return quota
 
 
 def _parse_gpu_count(option: str, text: str) -> int:
@@ -132,19 +139,19 @@ def remove_project(
 def _print_projects(projects: Sequence[Project]) -> None:
     rows = [
         [
-            p["name"],
-            _format_gpus_by_type(p["quota"]),
-            _format_gpus_by_type(p["used"]) or 0,
-            p["borrowed"],
-            p["limit"],
-            p["weight"],
-            p["running"],
-            p["waiting"],
-            p["max_cost"] and f"{p['max_cost']:,.10g}",
-            p["unix_user"] or p.get("uid"),
-            ", ".join(p["paths"]) or None,
+            item["name"],
+            _format_gpus_by_type(item["quota"]),
+            _format_gpus_by_type(item["used"]) or 0,
+            item["borrowed"],
+            item["limit"],
+            item["weight"],
+            item["running"],
+            item["waiting"],
+            item["max_cost"] and f"{item['max_cost']:,.10g}",
+            item["unix_user"] or item.get("uid"),
+            ", ".join(item["paths"]) or None,
         ]
-        for p in projects
+        for item in projects
     ]
     columns = [
         "NAME",
@@ -160,16 +167,12 @@ def _print_projects(projects: Sequence[Project]) -> None:
         "PATHS",
     ]
     show.print_table(columns, rows, cut=["PATHS"])
-    warning = projects[0]["warning"]
+    warning = projects[0]["warning"]  # it is about the whole cluster, so all projects have it
     if warning:
         show.print_remark(f"warning: {warning}")
 
 
 def _format_gpus_by_type(gpus: dict[str, int]) -> str | None:
-    return (
-        ", ".join(
-            str(count) if gpus.keys() == {"any"} else f"{kind}:{count}"
-            for kind, count in gpus.items()
-        )
-        or None
-    )
+    if gpus.keys() == {"any"}:
+        return str(gpus["any"])
+    return ", ".join(f"{kind}:{count}" for kind, count in gpus.items()) or None

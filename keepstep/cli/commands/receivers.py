@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from keepstep.cli.commands.options import AsJson, ReasonOption, StateDir, connect
+from keepstep.cli.commands.options import AsJson, ReasonOption, StateDir, connect, read_secret
 from keepstep.cli.output import show
 from keepstep.client.errors import BadInput
 
@@ -41,11 +40,7 @@ def add_target(
     argument. For a webhook, it prints the signing secret, this one time.
     """
     client = connect(state_dir, reason)
-    url = (
-        typer.prompt("URL", hide_input=True, err=True)
-        if sys.stdin.isatty()
-        else sys.stdin.readline()
-    ).strip()
+    url = read_secret("URL")
     if not url:
         raise BadInput(
             "url: is missing; write it to standard input, or run this command in a terminal"
@@ -127,30 +122,38 @@ def remove_target(
 
 
 def _choose_events(events: Sequence[str]) -> Sequence[str]:
+    """Return the events for the REST API, where an empty list means all."""
     return () if "all" in events else events
 
 
 def _print_receivers(targets: Sequence[Target]) -> None:
     rows = [
         [
-            t["name"],
-            t["project"],
-            t["service"],
-            "failing" if t["failing"] else "ok" if t["last_sent_at"] else None,
-            t["waiting"],
-            t["dropped"],
-            show.format_time(t["last_sent_at"]),
-            t["events"] or "all",
+            receiver["name"],
+            receiver["project"],
+            receiver["service"],
+            _describe_status(receiver),
+            receiver["waiting"],
+            receiver["dropped"],
+            show.format_time(receiver["last_sent_at"]),
+            receiver["events"] or "all",
         ]
-        for t in targets
+        for receiver in targets
     ]
     show.print_table(
         ["NAME", "PROJECT", "SERVICE", "STATUS", "WAITING", "DROPPED", "LAST SENT", "EVENTS"],
         rows,
         cut=["EVENTS"],
     )
-    for failed in (t for t in targets if t["last_failed_at"]):
+    for failed in (receiver for receiver in targets if receiver["last_failed_at"]):
         show.print_line(
             f"{failed['name']} last failed at {show.format_time(failed['last_failed_at'])}: "
             f"{failed['last_error']}"
         )
+
+
+def _describe_status(receiver: Target) -> str | None:
+    """Return "failing" or "ok"; None if the receiver has got nothing yet."""
+    if receiver["failing"]:
+        return "failing"
+    return "ok" if receiver["last_sent_at"] else None

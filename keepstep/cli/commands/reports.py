@@ -26,7 +26,7 @@ HtmlOption = Annotated[
 ]
 QUIET_S = 10.0  # between lines of progress
 BAR_WIDTH = 24  # characters
-SHOWN = 20  # members, when a sweep ends
+FINAL_REPORT_MEMBERS = 20  # how many members to show when a followed sweep ends
 
 
 def report(
@@ -43,53 +43,50 @@ def report(
     print_report(client, client.report(job, limit), html, as_json)
 
 
-def print_report(client: Client, found: Report, html: Path | None, as_json: bool) -> None:
-    """Print the report of a sweep or a study.
+def print_report(client: Client, findings: Report, html: Path | None, as_json: bool) -> None:
+    """Print the report of a sweep or a study, and download it to the file ``html`` if given.
 
     In JSON, the fields of `data` are also at the top.
     """
     if as_json:
-        show.print_json({**found["data"], **found})
+        show.print_json({**findings["data"], **findings})
     else:
-        for table in found["tables"]:
-            if table["columns"][-1] == "next step":  # sentences are too long for columns
-                show.print_facts(
-                    (name, f"{verdict}: {figure} {advice}")
-                    for name, verdict, figure, advice in table["rows"]
-                )
-            else:
-                show.print_table(
-                    [column.upper() if column.islower() else column for column in table["columns"]],
-                    table["rows"],
-                )
-            print()
-        _print_bars(found.get("bars", []))  # a server of release 0.2 sends none
-        cost = found["cost"]
-        spent = (
-            [
-                (
-                    "trials cost" if found["kind"] != "sweep" else "cost",
-                    f"{format_amount(cost)} {found['currency']}",
-                )
-            ]
-            if cost
-            else []
-        )
-        show.print_facts(
-            [
-                (found["verdict"], found["message"]),
-                *spent,
-                *(("note", note) for note in found["notes"]),
-            ]
-        )
+        _print_tables(findings)
+        _print_bars(findings.get("bars", []))  # a server of release 0.2 sends none
+        _print_conclusion(findings)
     if html is not None:
         try:
-            show.print_remark(f"wrote {client.download_report(found['job_id'], html)}")
+            show.print_remark(f"wrote {client.download_report(findings['job_id'], html)}")
         except OSError as error:
             raise BadInput(
                 f"--html: {html} cannot be written ({error.strerror}); "
-                f"try `keepstep report {found['job_id']} --html FILE`"
+                f"try `keepstep report {findings['job_id']} --html FILE`"
             ) from error
+
+
+def _print_tables(findings: Report) -> None:
+    for table in findings["tables"]:
+        if table["columns"][-1] == "next step":  # sentences are too long for columns
+            show.print_facts(
+                (name, f"{verdict}: {figure} {advice}")
+                for name, verdict, figure, advice in table["rows"]
+            )
+        else:
+            headings = [
+                column.upper() if column.islower() else column for column in table["columns"]
+            ]
+            show.print_table(headings, table["rows"])
+        print()
+
+
+def _print_conclusion(findings: Report) -> None:
+    """Print the report's verdict, its cost and its notes."""
+    facts: list[tuple[str, str]] = [(findings["verdict"], findings["message"])]
+    if findings["cost"]:
+        label = "cost" if findings["kind"] == "sweep" else "trials cost"
+        facts.append((label, f"{format_amount(findings['cost'])} {findings['currency']}"))
+    facts += [("note", note) for note in findings["notes"]]
+    show.print_facts(facts)
 
 
 def _print_bars(bars: list[Bar]) -> None:
@@ -103,13 +100,18 @@ def _print_bars(bars: list[Bar]) -> None:
 
 
 def follow_progress(client: Client, job: Job, until: Callable[[], bool] = lambda: False) -> Job:
-    """Print the progress of a set until it ends, and return it. Waits for a server that is away."""
-    said = ""
+    """Print the progress of a sweep or a study until it ends, or ``until`` returns True.
+
+    Return its newest state. If the server is down, keep waiting.
+    """
+    printed_message = ""
     quiet_until = 0.0
     while job["state"] not in FINAL and not until():
-        if job["message"] != said and time.monotonic() >= quiet_until:
-            quiet_until = time.monotonic() + QUIET_S * (job["state"] != "PENDING")
-            show.print_remark(f"{job['id']} {job['state']}: {(said := job['message'])}")
+        if job["message"] != printed_message and time.monotonic() >= quiet_until:
+            pause_s = 0.0 if job["state"] == "PENDING" else QUIET_S  # show its start at once
+            quiet_until = time.monotonic() + pause_s
+            printed_message = job["message"]
+            show.print_remark(f"{job['id']} {job['state']}: {printed_message}")
         time.sleep(POLL_S)
         try:
             job = client.get(job["id"])
@@ -128,6 +130,6 @@ def follow_experiment(client: Client, job: Job, as_json: bool) -> Job:
             f"`keepstep report {job['id']}` shows its results"
         )
         raise typer.Exit(show.INTERRUPTED) from None
-    print_report(client, client.report(job["id"], SHOWN), None, as_json)
+    print_report(client, client.report(job["id"], FINAL_REPORT_MEMBERS), html=None, as_json=as_json)
     show.print_closing_remarks(job)
     return job

@@ -81,31 +81,29 @@ def run(
         "command": command,
         "working_dir": ".",
     }
-    spec["resources"] = {"nodes": nodes} | ({} if gpus is None else parse_gpus(gpus))
+    spec["resources"] = {"nodes": nodes}
+    if gpus is not None:
+        spec["resources"] |= parse_gpus(gpus)
     if packages:
         spec["runtime"] = {"packages": packages, "inherit": True}
-    changed = spec_overrides.parse_changes(settings or ())
-    if "working_dir" not in changed:
+    changes = spec_overrides.parse_changes(settings or ())
+    if "working_dir" not in changes:
         default_folder.refuse_home_folder(Path(), "add `--set working_dir={}`")
-    spec = job_file.apply_changes(spec, changed)
+    spec = job_file.apply_changes(spec, changes)
     for field in ("name", "framework"):
         if spec[field] is None:
             del spec[field]
-    submit_and_follow(
-        apply_array_and_after(job_file.read_job_file(spec), array, after),
-        detach,
-        wait_for,
-        as_json,
-        state_dir,
-    )
+    loaded = apply_array_and_after(job_file.read_job_file(spec), array, after)
+    submit_and_follow(loaded, detach, wait_for, as_json, state_dir)
 
 
 def parse_gpus(text: str) -> dict[str, Any]:
     """Return the resources for `8`, `H100`, `H100:8` or `H100,H200:8`. Raises BadInput."""
-    found = _GPUS.fullmatch(text)
-    if found is None:
+    match = _GPUS.fullmatch(text)
+    if match is None:
         raise BadInput(f"--gpus: must be COUNT or TYPE:COUNT, such as 8 or H100:8, got {text!r}")
-    types = found["types"] or found["only_types"]
-    return {"gpus_per_node": int(found["count"] or 1)} | (
-        {"gpu_type": [name.strip() for name in types.split(",")]} if types else {}
-    )
+    types = match["types"] or match["only_types"]
+    resources: dict[str, Any] = {"gpus_per_node": int(match["count"] or 1)}
+    if types:
+        resources["gpu_type"] = [name.strip() for name in types.split(",")]
+    return resources

@@ -6,8 +6,8 @@ The server runs them, and these commands only wait.
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, TypeVar
 
@@ -86,7 +86,7 @@ def resume(
     compared; 2 not accepted.
     """
     output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
-    _run(
+    _run_study(
         [choose_file(file, file_option)], output, "resume", steps=steps, seed=seed, minutes=minutes
     )
 
@@ -119,7 +119,7 @@ def precision(
         raise BadInput(f"--tolerance: {tolerance:g} must be a percentage above 0, up to 100; try 2")
     files = [choose_file(file, file_option)]
     output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
-    _run(
+    _run_study(
         files,
         output,
         "precision",
@@ -167,7 +167,7 @@ def scaling(
         "total_steps": total_steps,
     }
     output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
-    _run([choose_file(file, file_option)], output, "scaling", minutes=minutes, **options)
+    _run_study([choose_file(file, file_option)], output, "scaling", minutes=minutes, **options)
 
 
 @study.command()
@@ -229,10 +229,11 @@ def compare(
         metric, _, value = until.rpartition("=")
         if not metric or "," in value:
             raise BadInput(f"--until: {until!r} must be METRIC=VALUE, such as loss=2.0")
-        options |= {"metric": metric, "until": _parse_numbers("--until", value, float)[0]}
+        [target] = _parse_numbers("--until", value, float)
+        options |= {"metric": metric, "until": target}
     options["batch"] = "fixed" if same_batch else None
     options["hours"] = _parse_numbers("--hours", hours, float) if hours else []
-    _run(
+    _run_study(
         files,
         _OutputOptions(html, detach, dry_run, as_json, state_dir),
         "compare",
@@ -266,7 +267,7 @@ def preflight(
     """
     files = [choose_file(file, file_option)]
     output = _OutputOptions(html, detach, dry_run, as_json, state_dir)
-    _run(
+    _run_study(
         files,
         output,
         "preflight",
@@ -278,49 +279,63 @@ def preflight(
     )
 
 
-def _parse_numbers(option: str, text: str, kind: Callable[[str], T]) -> list[T]:
+def _parse_numbers(option: str, text: str, number_type: Callable[[str], T]) -> list[T]:
+    """Parse the comma-separated value of ``option`` as ints or floats. Raises BadInput."""
+    parts = text.split(",")
     with suppress(ValueError):
-        if all(abs(float(part)) < 1e300 for part in text.split(",")):
-            return [kind(part) for part in text.split(",")]
-    raise BadInput(
-        f"{option}: {text!r} must have {'whole ' * (kind is int)}numbers, with commas between them"
-    )
+        if all(abs(float(part)) < 1e300 for part in parts):  # this also refuses NaN and infinity
+            return [number_type(part) for part in parts]
+    expected = "whole numbers" if number_type is int else "numbers"
+    raise BadInput(f"{option}: {text!r} must have {expected}, with commas between them")
 
 
-def _run(files: Sequence[Path], output: _OutputOptions, kind: str, **options: Any) -> None:
+def _run_study(files: Sequence[Path], output: _OutputOptions, kind: str, **options: Any) -> None:
+    """Say what a study may cost, run it, print its report, and exit with its verdict's code."""
     client = connect(output.state_dir)
-    wanted = client.study(files, kind, **options)
-    plan = client.plan(wanted)
+    study_spec = client.study(files, kind, **options)
+    plan = client.plan(study_spec)
     if plan.get("chosen") and not output.as_json:
         show.print_remark(f"chose {format_settings(plan['chosen'])}; change that in {files[0]}")
-    show_plan_warnings(plan, wanted)
+    show_plan_warnings(plan, study_spec)
     if output.dry_run:
-        show.print_json(plan) if output.as_json else show.print_line(f"{plan['caveat']}.")
+        if output.as_json:
+            show.print_json(plan)
+        else:
+            show.print_line(f"{plan['caveat']}.")
         return
     show.print_remark(f"{plan['caveat']}.")
-    asked: list[int] = []  # to cancel. That must wait until we know the study's id
-    handled = [
-        number
-        for number in (signal.SIGINT, signal.SIGTERM)
-        if signal.getsignal(number) is not signal.SIG_IGN
-    ]
-    before = {
-        number: signal.signal(number, lambda number, _: asked.append(number)) for number in handled
-    }
-    try:
-        job = client.submit(wanted)
+    # A signal cancels the study, but that must wait until we know its id.
+    with _record_stop_signals() as received_signals:
+        job = client.submit(study_spec)
         if not output.detach:
-            job = follow_progress(client, job, until=lambda: bool(asked))
-        if asked:
+            job = follow_progress(client, job, until=lambda: bool(received_signals))
+        if received_signals:
             with suppress(ApiError):  # it has just ended
                 client.cancel(job["id"], force=True)
             show.print_remark(f"\ncancelled study {job['id']}")
             raise typer.Exit(show.INTERRUPTED)
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
     if output.detach:
-        show.print_json(job) if output.as_json else print(job["id"])
+        if output.as_json:
+            show.print_json(job)
+        else:
+            print(job["id"])
         return
-    print_report(client, found := client.report(job["id"]), output.html, output.as_json)
-    raise typer.Exit(EXIT_CODES.get(found["verdict"], 0))
+    report = client.report(job["id"])
+    print_report(client, report, output.html, output.as_json)
+    raise typer.Exit(EXIT_CODES.get(report["verdict"], 0))
+
+
+@contextmanager
+def _record_stop_signals() -> Iterator[list[int]]:
+    """Yield a list that collects SIGINT and SIGTERM during the block. Ignored signals stay so."""
+    received: list[int] = []
+    previous_handlers = {
+        number: signal.signal(number, lambda number, _: received.append(number))
+        for number in (signal.SIGINT, signal.SIGTERM)
+        if signal.getsignal(number) is not signal.SIG_IGN
+    }
+    try:
+        yield received
+    finally:
+        for number, handler in previous_handlers.items():
+            signal.signal(number, handler)

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 REFRESH_S = 2.0
 # In the order of the screen.
 ACTIVE: tuple[JobState, ...] = ("RECOVERING", "STARTING", "CANCELLING", "RUNNING", "PENDING")
-# Of the screen, besides the rows of the two tables.
+# The lines that the screen needs besides the rows of its two tables, and those for each alarm.
 OTHER_LINES = 10
 ALARM_LINES = 5
 
@@ -41,11 +41,11 @@ def top(
 ) -> None:
     """Watch nodes and active jobs, problems first. Ctrl-C ends it."""
     client = connect(state_dir)
-    state = _read(client)
+    state = _fetch_cluster_state(client)
     if as_json:
         show.print_json(state)
     elif once or not sys.stdout.isatty():
-        _draw(**state)
+        _draw_screen(**state)
     else:
         console = show.open_console()
         problem = ""
@@ -53,17 +53,17 @@ def top(
             while True:
                 console.clear()
                 show.print_line(problem or f"{time.strftime('%H:%M:%S')}  {client.address}")
-                _draw(**state, height=shutil.get_terminal_size().lines)
+                _draw_screen(**state, height=shutil.get_terminal_size().lines)
                 time.sleep(REFRESH_S)
                 try:
-                    state = _read(client)
+                    state = _fetch_cluster_state(client)
                     problem = ""
                 except ServerDown:
                     problem = "The server does not answer, so this screen is out of date."
 
 
-def _read(client: Client) -> dict[str, Any]:
-    # A job may change its state between two calls.
+def _fetch_cluster_state(client: Client) -> dict[str, Any]:
+    # A job may change its state between two calls and appear twice, so collect them by id.
     jobs = {job["id"]: job for state in ACTIVE for job in client.list(state)}
     return {
         "nodes": client.nodes(),
@@ -72,15 +72,17 @@ def _read(client: Client) -> dict[str, Any]:
     }
 
 
-def _draw(
+def _draw_screen(
     nodes: Sequence[Node], jobs: Sequence[Job], alarms: Sequence[Alarm], height: int = sys.maxsize
 ) -> None:
-    nodes = sorted(nodes, key=lambda n: n["status"] == "healthy")
-    rows = max(2, height - OTHER_LINES - ALARM_LINES * len(alarms))
-    shown = nodes[: max(rows // 2, rows - len(jobs))]
+    """Print as many nodes and jobs as fit into ``height`` lines, unhealthy nodes first."""
+    nodes = sorted(nodes, key=lambda node: node["status"] == "healthy")
+    table_rows = max(2, height - OTHER_LINES - ALARM_LINES * len(alarms))
+    # Nodes get half of the rows, or more if the jobs leave some free.
+    shown_nodes = nodes[: max(table_rows // 2, table_rows - len(jobs))]
     show.print_facts(
         [
-            ("nodes", _format_counts(n["status"] for n in nodes)),
+            ("nodes", _format_counts(node["status"] for node in nodes)),
             ("jobs", _format_counts(job["state"].lower() for job in jobs)),
         ]
     )
@@ -90,18 +92,18 @@ def _draw(
         ["NODE", "STATUS", "FOR", "JOBS", "CPU", "MEM", "GPU", "WHY"],
         [
             [
-                n["name"],
-                n["status"],
-                show.format_age(n["since"]),
-                len(n["jobs"]),
-                *_format_load(n),
-                n["why"],
+                node["name"],
+                node["status"],
+                show.format_age(node["since"]),
+                len(node["jobs"]),
+                *_format_load(node),
+                node["why"],
             ]
-            for n in shown
+            for node in shown_nodes
         ],
         cut=("WHY",),
     )
-    if any(n["why"] for n in nodes):
+    if any(node["why"] for node in nodes):
         show.print_line("`keepstep node list` says what happens next and what to do.")
     if jobs:
         print()
@@ -109,7 +111,7 @@ def _draw(
             ["JOB", "NAME", "STATE", "REASON", "STEP", "RESTARTS"],
             [
                 [j["id"], j["name"], j["state"], j["reason"], j["step"], j["restarts"]]
-                for j in jobs[: rows - len(shown)]
+                for j in jobs[: table_rows - len(shown_nodes)]
             ],
             cut=("NAME", "REASON"),
         )

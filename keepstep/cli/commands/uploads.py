@@ -18,7 +18,7 @@ from keepstep.common.formatting.units import format_bytes
 if TYPE_CHECKING:
     from keepstep.schemas import Upload
 
-DOING = {"reading": "Reading", "sending": "Sending", "waiting": "Waiting for the server"}
+PHASE_LABELS = {"reading": "Reading", "sending": "Sending", "waiting": "Waiting for the server"}
 
 
 def upload(
@@ -37,32 +37,37 @@ def upload(
     If the upload is interrupted, run the same command again to continue. An upload stays until you
     delete it.
     """
-    if (path is not None) + listing + (delete is not None) != 1:
+    if [path is not None, listing, delete is not None].count(True) != 1:
         raise BadInput("give exactly one of PATH, --list and --delete")
     client = connect(state_dir)
     if delete is not None:
         client.delete_upload(delete)
-        show.print_json({"deleted": delete}) if as_json else show.print_line(f"Deleted {delete}")
+        if as_json:
+            show.print_json({"deleted": delete})
+        else:
+            show.print_line(f"Deleted {delete}")
     elif path is None:
-        _list(client, as_json)
+        _print_uploads(client, as_json)
     elif as_json:
-        show.print_json(_send(client, path))
+        show.print_json(_upload_with_progress(client, path))
     else:
-        sent = _send(client, path)
+        sent = _upload_with_progress(client, path)
+        noun = "file" if sent["files"] == 1 else "files"
         show.print_remark(
-            f"Stored {sent['files']} file{'s' * (sent['files'] != 1)}, "
+            f"Stored {sent['files']} {noun}, "
             f"{format_bytes(sent['bytes'])}. Add this to your job file:"
         )
-        print(f'inputs: {{"{sent["id"].rpartition("-")[0]}": "{sent["input"]}"}}')
+        name, _, _hash = sent["id"].rpartition("-")
+        print(f'inputs: {{"{name}": "{sent["input"]}"}}')
 
 
-def _send(client: Client, path: Path) -> Upload:
+def _upload_with_progress(client: Client, path: Path) -> Upload:
     from rich import progress  # slow to import
     from rich.console import Console
 
     columns = (
         progress.BarColumn(),
-        progress.DownloadColumn(True),
+        progress.DownloadColumn(binary_units=True),
         progress.TransferSpeedColumn(),
         progress.TimeRemainingColumn(),
     )
@@ -73,16 +78,16 @@ def _send(client: Client, path: Path) -> Upload:
         disable=not sys.stderr.isatty(),
     )
     task = bar.add_task("")
-    shown = ""
+    current_phase = ""
 
-    def update(doing: str, done: int, total: int) -> None:
-        nonlocal shown
-        if doing != shown:
-            shown = doing
-            bar.reset(task, description=DOING[doing], completed=done, total=total)
-            if bar.disable:
+    def update(phase: str, done: int, total: int) -> None:
+        nonlocal current_phase
+        if phase != current_phase:
+            current_phase = phase
+            bar.reset(task, description=PHASE_LABELS[phase], completed=done, total=total)
+            if bar.disable:  # without a terminal, each phase gets one line instead
                 show.print_remark(
-                    f"{DOING[doing]}: {format_bytes(done)} of {format_bytes(total)} done"
+                    f"{PHASE_LABELS[phase]}: {format_bytes(done)} of {format_bytes(total)} done"
                 )
         bar.update(task, completed=done)
 
@@ -90,7 +95,7 @@ def _send(client: Client, path: Path) -> Upload:
         return client.upload(path, update)
 
 
-def _list(client: Client, as_json: bool) -> None:
+def _print_uploads(client: Client, as_json: bool) -> None:
     items = client.uploads()
     if as_json:
         show.print_json_items(items)
@@ -98,12 +103,12 @@ def _list(client: Client, as_json: bool) -> None:
     states = {True: "complete", False: "incomplete"}
     rows = [
         [
-            u["input"],
-            u["files"],
-            format_bytes(u["bytes"]),
-            states[u["complete"]],
-            show.format_age(u["updated_at"]),
+            item["input"],
+            item["files"],
+            format_bytes(item["bytes"]),
+            states[item["complete"]],
+            show.format_age(item["updated_at"]),
         ]
-        for u in items
+        for item in items
     ]
     show.print_table(["INPUT", "FILES", "SIZE", "STATE", "AGE"], rows)

@@ -1,4 +1,4 @@
-"""logs, events, incidents, attempts, ranks."""
+"""The commands that show what a job has done: `logs`, `events`, `incidents` and more."""
 
 from __future__ import annotations
 
@@ -68,57 +68,68 @@ def logs(
 ) -> None:
     """Print the output of a job's ranks, in time order."""
     client = connect(state_dir)
-    found = client.get(job)
-    if preparation and (follow or timestamps or (rank, generation, tail) != (None, None, None)):
+    job_info = client.get(job)
+    selects_lines = rank is not None or generation is not None or tail is not None
+    if preparation and (follow or timestamps or selects_lines):
         raise typer.BadParameter(
             "prints one whole log; leave out the options that select lines",
             param_hint="--preparation",
         )
     if follow:
-        follow_log(client, found, rank, generation, tail, as_json, raw, timestamps)
+        follow_log(client, job_info, rank, generation, tail, as_json, raw, timestamps)
         return
-    if rank is None and found["world_size"] == 1:
+    if rank is None and job_info["world_size"] == 1:
         rank = 0  # a single rank needs no labels
     chunks = (
-        iter([client.preparation_log(found["id"])])
+        iter([client.preparation_log(job_info["id"])])
         if preparation
-        else client.stream_logs(found["id"], rank, generation, tail, timestamps)
+        else client.stream_logs(job_info["id"], rank, generation, tail, timestamps)
     )
     if as_json:
         show.print_json({"text": "".join(chunks)})
         return
-    empty = True
-    log = LogPrinter(raw)
-    for chunk in _in_local_time(chunks) if timestamps else chunks:
-        log.write(chunk)
-        empty = empty and not chunk
-    log.end()
-    if empty and tail != 0:
+    if timestamps:
+        chunks = _in_local_time(chunks)
+    has_output = _print_log(chunks, raw)
+    if not has_output and tail != 0:
         show.print_remark(
-            f"no output found; {found['id']} is {found['state']}: "
-            f"{show.format_message(found) or found['reason']}"
+            f"no output found; {job_info['id']} is {job_info['state']}: "
+            f"{show.format_message(job_info) or job_info['reason']}"
         )
-    elif found["restarts"] and generation is None and found["state"] != "SUCCEEDED":
+    elif job_info["restarts"] and generation is None and job_info["state"] != "SUCCEEDED":
         show.print_remark(
             "this job has restarted, so errors above may be old; "
-            f"see `keepstep incidents {found['id']}`"
+            f"see `keepstep incidents {job_info['id']}`"
         )
-    if found["attempt"] > 1 and (generation, tail) == (None, None) and not preparation:
+    shows_only_newest_attempt = generation is None and tail is None and not preparation
+    if job_info["attempt"] > 1 and shows_only_newest_attempt:
         show.print_remark(
-            f"this is only attempt {found['attempt']}; "
+            f"this is only attempt {job_info['attempt']}; "
             "for earlier output, add `--generation N`, which counts from 0"
         )
 
 
+def _print_log(chunks: Iterator[str], raw: bool) -> bool:
+    """Print the chunks of a log, and return whether it had any text."""
+    has_output = False
+    printer = LogPrinter(raw)
+    for chunk in chunks:
+        printer.write(chunk)
+        if chunk:
+            has_output = True
+    printer.end()
+    return has_output
+
+
 def _in_local_time(chunks: Iterator[str]) -> Iterator[str]:
-    """Convert the time at the start of each line.
+    """Convert the UTC time at the start of each line to the local time zone.
 
     A chunk may end within a line, but the last one does not.
     """
-    rest = ""
+    unfinished_line = ""
     for chunk in chunks:
-        lines, newline, rest = (rest + chunk).rpartition("\n")
-        yield LINE_TIME.sub(lambda found: format_log_time(found[0]), lines + newline)
+        lines, newline, unfinished_line = (unfinished_line + chunk).rpartition("\n")
+        yield LINE_TIME.sub(lambda match: format_log_time(match[0]), lines + newline)
 
 
 def events(
@@ -145,12 +156,12 @@ def events(
             ["AT", "REASON", "GEN", "MESSAGE"],
             [
                 [
-                    show.format_time(e["at"]),
-                    e["reason"],
-                    e["generation"],
-                    mark_source(e["message"], e["source"]),
+                    show.format_time(event["at"]),
+                    event["reason"],
+                    event["generation"],
+                    mark_source(event["message"], event["source"]),
                 ]
-                for e in sort_events(items)
+                for event in sort_events(items)
             ],
         )
 
@@ -169,7 +180,7 @@ def incidents(
     if as_json:
         show.print_json_items(items)
         return
-    shown = show.print_listing(
+    shown_columns = show.print_listing(
         ["AT", "CAUSE", "CLASS", "RANK", "ACTION", "LOST", "FROM", "TOOK", "RESUME", "MESSAGE"],
         [
             [
@@ -178,38 +189,48 @@ def incidents(
                 i["class"],
                 i["blamed_rank"],
                 i["action"],
-                _lost_steps([i]),
-                _name_source(i),
-                _lost_time([i]),
+                _format_lost_steps([i]),
+                _name_restore_source(i),
+                _format_lost_time([i]),
                 i.get("verification"),
                 mark_source(i["message"]),
             ]
             for i in items
         ],
-        ("RANK", "LOST", "TOOK", "RESUME", "ACTION", "FROM", "MESSAGE", "CLASS"),
+        optional=("RANK", "LOST", "TOOK", "RESUME", "ACTION", "FROM", "MESSAGE", "CLASS"),
     )
     if not items:
         show.print_remark(
             "No incidents. `keepstep events JOB` also shows planned restarts, such as for a reboot."
         )
-    elif "MESSAGE" not in shown:
+    elif "MESSAGE" not in shown_columns:
         print()
         show.print_line(f"Newest: {mark_source(items[-1]['message'])}")
         if len(items) > 1:
             show.print_line("`keepstep events JOB` describes the earlier ones.")
-    for incident in [i for i in items if i.get("verification")][-1:]:
-        show.print_line(_describe_verification(incident))
-    for incident in [i for i in items if i.get("advice")][-1:]:  # an older server gives none
-        show.print_line(
-            f"After the failure in generation {incident['generation']}: {incident['advice']}"
-        )
-    for text in show.format_warnings([warning for i in items for warning in i["warnings"]]):
-        show.print_line(text)
+    _print_incident_remarks(items)
     if len(items) > FEW_INCIDENTS:
-        _summarize(items)
-    for incident in items if stacks else []:
-        for rank, text in incident["stacks"].items():
-            print(f"\ngeneration {incident['generation']}, rank {rank}:\n{text}")
+        _print_incident_summary(items)
+    if stacks:
+        for incident in items:
+            for rank, text in incident["stacks"].items():
+                print(f"\ngeneration {incident['generation']}, rank {rank}:\n{text}")
+
+
+def _print_incident_remarks(items: Sequence[Incident]) -> None:
+    """Print the newest verification, the newest advice, and all warnings about resumes."""
+    verified = [incident for incident in items if incident.get("verification")]
+    if verified:
+        show.print_line(_describe_verification(verified[-1]))
+    advised = [incident for incident in items if incident.get("advice")]  # older servers give none
+    if advised:
+        newest = advised[-1]
+        show.print_line(
+            f"After the failure in generation {newest['generation']}: {newest['advice']}"
+        )
+    warnings = [warning for incident in items for warning in incident["warnings"]]
+    for text in show.format_warnings(warnings):
+        show.print_line(text)
 
 
 def attempts(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> None:
@@ -222,15 +243,15 @@ def attempts(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -
             ["ATTEMPT", "STATE", "OUTCOME", "NODES", "CREATED", "ENDED", "MESSAGE"],
             [
                 [
-                    a["attempt"],
-                    a["state"],
-                    a["outcome"],
-                    [n["name"] for n in a["nodes"]],
-                    show.format_time(a["created_at"]),
-                    show.format_time(a["ended_at"]),
-                    mark_source(a["message"]),
+                    attempt["attempt"],
+                    attempt["state"],
+                    attempt["outcome"],
+                    [node["name"] for node in attempt["nodes"]],
+                    show.format_time(attempt["created_at"]),
+                    show.format_time(attempt["ended_at"]),
+                    mark_source(attempt["message"]),
                 ]
-                for a in items
+                for attempt in items
             ],
         )
 
@@ -240,41 +261,25 @@ def ranks(job: JobRef, as_json: AsJson = False, state_dir: StateDir = None) -> N
     items = connect(state_dir).ranks(job)
     if as_json:
         show.print_json_items(items)
-    else:
-        role = ["role"] if any(r["role"] for r in items) else []
-        show.print_table(
-            [
-                "RANK",
-                *map(str.upper, role),
-                "STATE",
-                "PHASE",
-                "STEP",
-                "STEP S",
-                "WORK S",
-                "PID",
-                "NODE",
-                "GEN",
-                "EXIT",
-                "SIGNAL",
-            ],
-            [
-                [
-                    r["rank"],
-                    *map(r.get, role),
-                    r["state"],
-                    r["phase"],
-                    r["step"],
-                    r["step_seconds"],
-                    r["own_work_seconds"],
-                    r["pid"],
-                    r["node_name"],
-                    r["generation"],
-                    r["exit_code"],
-                    r["signal"],
-                ]
-                for r in items
-            ],
-        )
+        return
+    fields_by_column = {
+        "RANK": "rank",
+        "ROLE": "role",
+        "STATE": "state",
+        "PHASE": "phase",
+        "STEP": "step",
+        "STEP S": "step_seconds",
+        "WORK S": "own_work_seconds",
+        "PID": "pid",
+        "NODE": "node_name",
+        "GEN": "generation",
+        "EXIT": "exit_code",
+        "SIGNAL": "signal",
+    }
+    if not any(rank["role"] for rank in items):
+        del fields_by_column["ROLE"]
+    rows = [[rank.get(field) for field in fields_by_column.values()] for rank in items]
+    show.print_table(list(fields_by_column), rows)
 
 
 def _describe_verification(incident: Incident) -> str:
@@ -282,69 +287,88 @@ def _describe_verification(incident: Incident) -> str:
     cost = f", {steps} step{'' if steps == 1 else 's'} repeated on purpose" if steps else ""
     result = f"Resume after generation {incident['generation']}: {incident['verification']}{cost}"
     detail = incident["verification_detail"]
+    # The warnings are printed next, so don't repeat a detail that one of them has.
     is_in_warning = any(warning["message"].startswith(detail) for warning in incident["warnings"])
     return f"{result}." if is_in_warning else f"{result}. {mark_source(detail)}"
 
 
-def _summarize(items: Sequence[Incident]) -> None:
+def _print_incident_summary(items: Sequence[Incident]) -> None:
     """Print the incidents by cause, and whether all have ended well."""
     causes = Counter(i["cause"] for i in items).most_common()
-    groups = {cause: [i for i in items if i["cause"] == cause] for cause, _ in causes} | {
-        "all": [*items]
-    }
+    groups = {cause: [i for i in items if i["cause"] == cause] for cause, _ in causes}
+    groups["all"] = list(items)
+    doubtful_resumes = len([incident for incident in items if incident["warnings"]])
     print()
     show.print_table(
         ["CAUSE", "COUNT", "LOST", "TOOK", "MOST ON"],
         [
-            [cause, len(each), _lost_steps(each), _lost_time(each), _most_blamed(each)]
-            for cause, each in groups.items()
+            [
+                cause,
+                len(group),
+                _format_lost_steps(group),
+                _format_lost_time(group),
+                _format_most_blamed_node(group),
+            ]
+            for cause, group in groups.items()
         ],
     )
     if items[-1]["recovered_at"] is None:
         show.print_line("The job has not recovered from the last one. `keepstep get JOB` says why.")
-    elif doubted := sum(bool(i["warnings"]) for i in items):
-        show.print_line(f"Resumes that may be wrong: {doubted}. Read their warnings above.")
+    elif doubtful_resumes:
+        show.print_line(
+            f"Resumes that may be wrong: {doubtful_resumes}. Read their warnings above."
+        )
     else:
         show.print_line("The job has recovered from all of them, and no resume has a warning.")
 
 
-def _most_blamed(items: Sequence[Incident]) -> str:
-    return "".join(
-        f"{name} ({count})"
-        for name, count in Counter(
-            filter(None, (i["blamed_node_name"] for i in items))
-        ).most_common(1)
-    )
+def _format_most_blamed_node(items: Sequence[Incident]) -> str:
+    """Return "NODE (COUNT)" for the node that these incidents blame most often, or ""."""
+    counts = Counter(i["blamed_node_name"] for i in items if i["blamed_node_name"])
+    if not counts:
+        return ""
+    [(name, count)] = counts.most_common(1)
+    return f"{name} ({count})"
 
 
-def _lost_steps(items: Sequence[Incident]) -> str | None:
-    known = [i["lost_steps"] for i in items if i["lost_steps"] is not None and not i["warnings"]]
-    if not known:
+def _format_lost_steps(items: Sequence[Incident]) -> str | None:
+    """Sum up the incidents' lost steps, without those whose resume has a warning."""
+    step_counts = [
+        i["lost_steps"] for i in items if i["lost_steps"] is not None and not i["warnings"]
+    ]
+    if not step_counts:
         return "unknown" if any(i["warnings"] for i in items) else None
-    return f"{_lower_bound_prefix(items, len(known))}{sum(known)}"
+    return f"{_lower_bound_prefix(items, len(step_counts))}{sum(step_counts)}"
 
 
-def _lost_time(items: Sequence[Incident]) -> str | None:
-    """Incidents of one outage end together, so only the longest counts."""
-    known = sorted(
+def _format_lost_time(items: Sequence[Incident]) -> str | None:
+    """Sum up the incidents' recovery times; None if none has one.
+
+    The incidents of one outage end at the same time, and only the longest of them counts.
+    """
+    recoveries = sorted(
         (i["recovery_seconds"], i["recovered_at"])
         for i in items
         if i["recovery_seconds"] is not None
     )
-    outages = {end: seconds for seconds, end in known}
-    return (
-        f"{_lower_bound_prefix(items, len(known))}{format_duration(sum(outages.values()))}"
-        if known
-        else None
-    )
+    if not recoveries:
+        return None
+    longest_by_end = {ended_at: seconds for seconds, ended_at in recoveries}  # the last one wins
+    total = format_duration(sum(longest_by_end.values()))
+    return f"{_lower_bound_prefix(items, len(recoveries))}{total}"
 
 
-def _lower_bound_prefix(items: Sequence[Incident], known: int) -> str:
-    # An older server has no such field.
-    return "at least " if known < len(items) or any(i.get("at_least") for i in items) else ""
+def _lower_bound_prefix(items: Sequence[Incident], summed_count: int) -> str:
+    """Return "at least " if a sum covers only some incidents, or a figure is a lower bound."""
+    has_lower_bound = any(i.get("at_least") for i in items)  # an older server has no such field
+    return "at least " if summed_count < len(items) or has_lower_bound else ""
 
 
-def _name_source(incident: Incident) -> str | None:
+def _name_restore_source(incident: Incident) -> str | None:
+    """Return where the state came from after an incident; None if the job has not resumed.
+
+    If KeepStep restored nothing, the script has loaded its own state, or began at the start.
+    """
     if incident["restored_from"] != "none":
         return str(incident["restored_from"])
     if incident["resumed_step"] is None:

@@ -42,19 +42,16 @@ def follow_logs(
     state = ""
     with _detach_on_interrupt("logs", job):
         for event in client.follow_logs(job, rank, generation, tail, _remark_outage):
-            _print(
-                event,
-                screen,
-                as_json,
-                _fetch_ended_job(client, job) if event.kind == "end" else None,
-            )
+            ended_job = _fetch_ended_job(client, job) if event.kind == "end" else None
+            _print_log_event(event, screen, as_json, ended_job)
             state = event.data.get("state", state)
     return state
 
 
 def format_log_time(at: str) -> str:
     """Format the API's time of a log line in the local time zone, with milliseconds."""
-    return f"{show.format_time(at)}{at[-5:-1]}"
+    milliseconds = at[-5:-1]  # the time ends like ".123Z"
+    return f"{show.format_time(at)}{milliseconds}"
 
 
 def sort_events(events: Iterable[Event]) -> list[Event]:
@@ -65,12 +62,14 @@ def sort_events(events: Iterable[Event]) -> list[Event]:
 def follow_events(client: Client, job: Job, as_json: bool = False) -> None:
     """Print new events until the job ends. Ctrl-C works as in ``follow_logs``."""
     with _detach_on_interrupt("events", job):
-        past = [] if as_json else sort_events(client.events(job["id"]))
-        for known in past:
-            _print_event(StreamEvent("event", dict(known), ""), as_json)
-        shown = {known["id"] for known in past}
+        # The stream has the events in their order of arrival. People get the past ones sorted by
+        # time.
+        past_events = [] if as_json else sort_events(client.events(job["id"]))
+        for past_event in past_events:
+            _print_event(StreamEvent("event", dict(past_event), ""), as_json)
+        printed_ids = {past_event["id"] for past_event in past_events}
         for event in client.follow_events(job, _remark_outage):
-            if event.data.get("id") not in shown:
+            if event.data.get("id") not in printed_ids:
                 _print_event(event, as_json)
 
 
@@ -92,13 +91,13 @@ def _remark_outage(error: ServerDown) -> None:
 
 
 @contextmanager
-def _detach_on_interrupt(what: str, job: Job) -> Iterator[None]:
+def _detach_on_interrupt(command: str, job: Job) -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt:
         show.print_remark(
             "\nstopped following; the job keeps running. "
-            f"To follow it again: `keepstep {what} -f {job['id']}`"
+            f"To follow it again: `keepstep {command} -f {job['id']}`"
         )
         raise typer.Exit(show.INTERRUPTED) from None
 
@@ -127,26 +126,29 @@ class _LogScreen:
         self._protection = protection
 
     def show(self, rank: int, generation: int, at: str | None, text: str) -> None:
+        """Print one line of a rank, after a remark if the ranks have restarted."""
         if self._generation not in (None, generation):
             show.print_remark(f"--- ranks restarted: generation {generation}")
         self._generation = generation
         if self._bar_shown:
             raw_stream(sys.stdout).write(ERASE)
-        line = label_line(
-            text,
-            rank if self._prefixed else None,
-            (format_log_time(at) if at else NO_TIME) if self._timed else None,
-        )
+        time_label = None
+        if self._timed:
+            time_label = format_log_time(at) if at else NO_TIME
+        line = label_line(text, rank if self._prefixed else None, time_label)
         self.log.write(line)
         sys.stdout.flush()
         self._bar_shown = line.endswith("\r") and sys.stdout.isatty()
 
 
-def _print(event: StreamEvent, screen: _LogScreen, as_json: bool, ended: Job | None) -> None:
+def _print_log_event(
+    event: StreamEvent, screen: _LogScreen, as_json: bool, ended_job: Job | None
+) -> None:
+    """Print one event of a log stream. ``ended_job`` comes with the last one, for its warnings."""
     if as_json:
         remarks = {
             name: value
-            for name, value in (ended or {}).items()
+            for name, value in (ended_job or {}).items()
             if name in ("warnings", "next_step") and value
         }
         show.print_json({"event": event.kind, **event.data, **remarks})
@@ -159,8 +161,8 @@ def _print(event: StreamEvent, screen: _LogScreen, as_json: bool, ended: Job | N
         screen.show_job(event.data)
     elif event.kind == "end":
         screen.log.end()
-        if ended is not None:
-            show.print_closing_remarks(ended)
+        if ended_job is not None:
+            show.print_closing_remarks(ended_job)
 
 
 def _print_event(event: StreamEvent, as_json: bool) -> None:

@@ -50,28 +50,31 @@ def choose_columns(
 ) -> list[int]:
     """Return the positions of the columns that let each row fit on one line.
 
-    ``optional`` columns are added in that order, if they have
-    space. Returns all columns if even the others do not fit.
+    ``optional`` columns are added in that order, if they have space. If even the required ones do
+    not fit, return all columns.
     """
     widths = {
-        name: GAP + max(map(cell_len, cells))
-        for name, *cells in zip(columns, columns, *rows, strict=True)
+        name: GAP + max(map(cell_len, [name, *cells]))
+        for name, *cells in zip(columns, *rows, strict=True)
     }
+    all_positions = list(range(len(columns)))
+    if width is None:
+        return all_positions
     kept = {name for name in columns if name not in optional}
-    if width is None or (free_width := width + GAP - sum(widths[name] for name in kept)) < 0:
-        return [*range(len(columns))]
+    free_width = width + GAP - sum(widths[name] for name in kept)  # the last column needs no gap
+    if free_width < 0:
+        return all_positions
     for name in optional:
         if name in widths and widths[name] <= free_width:
             kept.add(name)
             free_width -= widths[name]
-    return [at for at, name in enumerate(columns) if name in kept]
+    return [index for index, name in enumerate(columns) if name in kept]
 
 
 class TableLayout:
     """A table whose rows take several lines if they exceed ``width`` cells (None: no limit).
 
-    Columns in ``cut`` are shortened first. The
-    last column may wrap.
+    Columns in ``cut`` are shortened first. The last column may wrap.
     """
 
     def __init__(
@@ -81,55 +84,58 @@ class TableLayout:
         width: int | None,
         cut: Collection[str] = (),
     ) -> None:
-        self._cut = {at for at, name in enumerate(columns) if name in cut and width is not None}
+        self._cut_columns = {
+            index for index, name in enumerate(columns) if name in cut and width is not None
+        }
         self._widths = [
             max(cell_len(line) for cell in cells for line in cell.split("\n"))
             for cells in zip(columns, *rows, strict=True)
         ]
-        self._groups = [[*range(len(columns))]]  # columns that share a line
+        self._line_groups = [[*range(len(columns))]]  # columns that share a line
         if width is not None:
-            for at in self._cut:
-                over = sum(self._widths) + GAP * (len(columns) - 1) - width
-                self._widths[at] = max(
-                    min(MIN_CUT, self._widths[at]), self._widths[at] - max(0, over)
-                )
-            self._break(width, longest_word_width(row[-1] for row in rows))
+            for index in self._cut_columns:
+                table_width = sum(self._widths) + GAP * (len(columns) - 1)
+                excess = max(0, table_width - width)
+                min_width = min(MIN_CUT, self._widths[index])
+                self._widths[index] = max(min_width, self._widths[index] - excess)
+            self._spread_over_lines(width, longest_word_width(row[-1] for row in rows))
 
-    def _break(self, width: int, longest: int) -> None:
-        """Spread the columns over lines.
+    def _spread_over_lines(self, width: int, longest_word: int) -> None:
+        """Put the columns side by side, and start a new line for one that does not fit.
 
-        ``longest``: width of the longest word in the last column.
+        ``longest_word``: the width of the longest word in the last column.
         """
-        self._groups = [[]]
-        used = 0
-        for at, wanted in enumerate(self._widths):
-            last = at == len(self._widths) - 1
-            if (
-                wanted > width - used
-                and self._groups[-1]
-                and not (last and width - used >= max(MIN_PROSE, longest))
-            ):
-                self._groups.append([])
-                used = INDENT
-            self._widths[at] = min(wanted, width - used)
-            self._groups[-1].append(at)
-            used += self._widths[at] + GAP
+        self._line_groups = [[]]
+        used_width = 0
+        for index, column_width in enumerate(self._widths):
+            free_width = width - used_width
+            is_last = index == len(self._widths) - 1
+            can_wrap_here = is_last and free_width >= max(MIN_PROSE, longest_word)
+            is_line_empty = not self._line_groups[-1]
+            if column_width > free_width and not is_line_empty and not can_wrap_here:
+                self._line_groups.append([])
+                used_width = INDENT
+            self._widths[index] = min(column_width, width - used_width)
+            self._line_groups[-1].append(index)
+            used_width += self._widths[index] + GAP
 
     def lines(self, row: Sequence[str]) -> Iterator[list[str]]:
-        """Yield the lines of a row, each as a list of padded cells."""
-        for number, group in enumerate(self._groups):
-            cells = [
-                [_shorten_text(row[at], self._widths[at])]
-                if at in self._cut
-                else wrap_text(row[at], self._widths[at])
-                for at in group
-            ]
-            for texts in zip_longest(*cells, fillvalue=""):
+        """Yield the lines of a row, each as a list of its indent and its padded cells."""
+        for number, group in enumerate(self._line_groups):
+            indent = " " * INDENT if number > 0 else ""
+            lines_of_cells = [self._fit_cell(row[index], index) for index in group]
+            for texts in zip_longest(*lines_of_cells, fillvalue=""):
                 padded = [
-                    text + " " * (self._widths[at] + GAP - cell_len(text))
-                    for at, text in zip(group, texts, strict=True)
+                    text + " " * (self._widths[index] + GAP - cell_len(text))
+                    for index, text in zip(group, texts, strict=True)
                 ]
-                yield [" " * INDENT * (number > 0), *padded]
+                yield [indent, *padded]
+
+    def _fit_cell(self, text: str, index: int) -> list[str]:
+        """Shorten or wrap a cell to the width of column ``index``, and return its lines."""
+        if index in self._cut_columns:
+            return [_shorten_text(text, self._widths[index])]
+        return wrap_text(text, self._widths[index])
 
 
 def _shorten_text(text: str, width: int) -> str:

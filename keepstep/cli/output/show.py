@@ -74,11 +74,12 @@ def print_csv(
     print(",".join(columns), file=file)
     writer = csv.writer(file or sys.stdout, lineterminator="\n", quoting=csv.QUOTE_NONNUMERIC)
     writer.writerows(
-        [_csv_text(value) if isinstance(value, str) else value for value in row] for row in rows
+        [_escape_csv_text(value) if isinstance(value, str) else value for value in row]
+        for row in rows
     )
 
 
-def _csv_text(text: str) -> str:
+def _escape_csv_text(text: str) -> str:
     text = escape_line(text)
     # A spreadsheet would run it as a formula.
     return f"'{text}" if text.lstrip().startswith(("=", "+", "-", "@")) else text
@@ -93,7 +94,7 @@ def print_remark(text: str) -> None:
     if sys.stderr.isatty():
         raw_stream(sys.stderr).write(RESET)  # a rank's output may have left a color on
     print(
-        "\n".join(wrap_text(escape_controls(text), _width(sys.stderr), INDENT)),
+        "\n".join(wrap_text(escape_controls(text), _terminal_width(sys.stderr), INDENT)),
         file=sys.stderr,
         flush=True,
     )
@@ -101,7 +102,7 @@ def print_remark(text: str) -> None:
 
 def print_line(text: str) -> None:
     """Print a sentence to stdout."""
-    print("\n".join(wrap_text(escape_controls(text), _width(sys.stdout), INDENT)))
+    print("\n".join(wrap_text(escape_controls(text), _terminal_width(sys.stdout), INDENT)))
 
 
 def print_table(
@@ -112,9 +113,11 @@ def print_table(
     None becomes a dash. Columns in ``cut`` may be shortened on a narrow terminal.
     """
     texts = [[escape_controls(format_cell(value)) for value in row] for row in rows]
-    grid = TableLayout(columns, texts, _width(sys.stdout), [*cut])
-    _print([(text, "bold") for text in line] for line in grid.lines(columns))
-    _print([(text, _style(text)) for text in line] for row in texts for line in grid.lines(row))
+    grid = TableLayout(columns, texts, _terminal_width(sys.stdout), [*cut])
+    _print_styled([(text, "bold") for text in line] for line in grid.lines(columns))
+    _print_styled(
+        [(text, _color_for(text)) for text in line] for row in texts for line in grid.lines(row)
+    )
 
 
 def print_listing(
@@ -122,30 +125,32 @@ def print_listing(
 ) -> list[str]:
     """Print a table with one line per row, and return the columns that it shows.
 
-    A narrow terminal leaves out ``optional`` columns, of
-    which the first is the most important.
+    A narrow terminal leaves out ``optional`` columns, of which the first is the most important.
     """
     texts = [[escape_controls(format_cell(value)) for value in row] for row in rows]
-    kept = choose_columns(columns, texts, _width(sys.stdout), optional)
-    shown = [columns[at] for at in kept]
-    print_table(shown, [[row[at] for at in kept] for row in texts])
-    return shown
+    kept_indexes = choose_columns(columns, texts, _terminal_width(sys.stdout), optional)
+    shown_columns = [columns[index] for index in kept_indexes]
+    print_table(shown_columns, [[row[index] for index in kept_indexes] for row in texts])
+    return shown_columns
 
 
 def print_facts(pairs: Iterable[tuple[str, Any]]) -> None:
-    """Print names and values, one pair a line."""
-    known = [(name, escape_controls(format_cell(value))) for name, value in pairs]
-    longest = max(len(name) for name, _ in known) + GAP
-    width = _width(sys.stdout)
-    for name, text in known:
-        beside = width is None or longest_word_width([text]) <= width - longest
-        free_width = width and width - (longest if beside else INDENT)
-        indent = longest if beside else INDENT
-        first, *rest = wrap_text(text, free_width) if beside else ["", *wrap_text(text, free_width)]
-        _print(
+    """Print names and values, one pair a line.
+
+    A value goes below its name if one of its words is too long to fit beside it.
+    """
+    facts = [(name, escape_controls(format_cell(value))) for name, value in pairs]
+    name_width = max(len(name) for name, _ in facts) + GAP
+    width = _terminal_width(sys.stdout)
+    for name, text in facts:
+        fits_beside = width is None or longest_word_width([text]) <= width - name_width
+        indent = name_width if fits_beside else INDENT
+        lines = wrap_text(text, None if width is None else width - indent)
+        first_line = lines.pop(0) if fits_beside else ""
+        _print_styled(
             [
-                [(name.ljust(longest), "bold"), (first, _style(text))],
-                *([(" " * indent + line, "")] for line in rest),
+                [(name.ljust(name_width), "bold"), (first_line, _color_for(text))],
+                *([(" " * indent + line, "")] for line in lines),
             ]
         )
 
@@ -157,7 +162,7 @@ def open_console() -> Console:
     return Console(file=raw_stream(sys.stdout), highlight=False)
 
 
-def _print(lines: Iterable[list[tuple[str, str]]]) -> None:
+def _print_styled(lines: Iterable[list[tuple[str, str]]]) -> None:
     """Print lines, each a list of (text, style)."""
     terminal = open_console() if sys.stdout.isatty() else None
     for parts in lines:
@@ -171,10 +176,8 @@ def _print(lines: Iterable[list[tuple[str, str]]]) -> None:
             terminal.print(text, soft_wrap=True)
 
 
-def _width(stream: TextIO) -> int | None:
-    """Return the width of the terminal in columns, or None if the stream is a file or pipe, where
-    lines must stay whole.
-    """
+def _terminal_width(stream: TextIO) -> int | None:
+    """Return the terminal's width in columns; None for a file or pipe, whose lines stay whole."""
     if not stream.isatty():
         return None
     try:
@@ -183,7 +186,7 @@ def _width(stream: TextIO) -> int | None:
         return DEFAULT_WIDTH
 
 
-def _style(text: str) -> str:
+def _color_for(text: str) -> str:
     return COLORS.get(text.strip(), "")
 
 
@@ -264,23 +267,24 @@ def format_warnings(warnings: Sequence[Mapping[str, Any]]) -> list[str]:
         reason = warning["reason"]
         text = format_event(warning)
         if reason in RECURRING:
-            texts[reason] = (
-                f"{text} ({format_time(warning['at'])}{', and earlier' * (reason in texts)})"
-            )
+            earlier_note = ", and earlier" if reason in texts else ""
+            texts[reason] = f"{text} ({format_time(warning['at'])}{earlier_note})"
         else:
             texts[text] = text
     return [*texts.values()]
 
 
 def format_message(job: Mapping[str, Any]) -> str:
-    # An older server sends none.
+    """Return the job's message, marked with its source unless KeepStep itself wrote it."""
+    # An older server sends no source.
     return mark_source(job["message"], job.get("message_source", CONTROL))
 
 
 def format_protection(job: Mapping[str, Any]) -> str:
-    """Return the level, and below snapshots also its cost, reason and remedy.
+    """Return the job's level of protection, such as "snapshots".
 
-    Empty until it is known, and from an older server.
+    A lower level also gets its cost, reason and remedy. The text is empty until the level is
+    known, and from an older server.
     """
     level: str = job.get("protection") or ""
     if level in ("", "snapshots"):

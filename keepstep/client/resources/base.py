@@ -28,9 +28,9 @@ class BaseClient:
         state_dir: Path | str | None = None,
         reason: str = "",
     ) -> None:
-        self._named = state_dir, address, token
+        self._lookup_arguments = state_dir, address, token
         self._reason = reason
-        self._found: ServerAddress | None = None
+        self._connected_to: ServerAddress | None = None
         self._transport: HttpTransport | None = None
 
     def __enter__(self) -> Self:
@@ -52,11 +52,15 @@ class BaseClient:
 
     @property
     def _server(self) -> HttpTransport:
-        """Looked up for each call: a server that was started again may listen at another port."""
-        found = find_server(*self._named)
-        if self._transport is None or found != self._found:
+        """The connection to the server.
+
+        Each call looks the server up again, because after a restart it may listen at another port.
+        """
+        server = find_server(*self._lookup_arguments)
+        if self._transport is None or server != self._connected_to:
             self.close()
-            self._found, self._transport = found, HttpTransport(*found, reason=self._reason)
+            self._transport = HttpTransport(*server, reason=self._reason)
+            self._connected_to = server
         return self._transport
 
 

@@ -34,7 +34,7 @@ class NodeClient(BaseClient):
 
     def cordon(self, node: str, reason: str) -> Node:
         """Keep new jobs off a node. Running jobs stay."""
-        return self._ask_node(node, "cordon", reason)
+        return self._post_node_action(node, "cordon", reason)
 
     def drain(self, node: str, reason: str, deadline_s: float | None = None) -> Node:
         """Cordon a node and request that its jobs move. When they have, its ``status`` is drained.
@@ -42,30 +42,31 @@ class NodeClient(BaseClient):
         ``deadline_s``: in how many seconds the machine goes away. Jobs that cannot move by then
         save and return to the queue.
         """
-        return self._ask_node(
-            node, "drain", reason, **({} if deadline_s is None else {"deadline_s": deadline_s})
-        )
+        if deadline_s is None:
+            return self._post_node_action(node, "drain", reason)
+        return self._post_node_action(node, "drain", reason, deadline_s=deadline_s)
 
     def uncordon(self, node: str, reason: str, force: bool = False) -> Node:
         """Let a node take jobs again. ``force``: even though it has a fault."""
-        return self._ask_node(node, "uncordon", reason, force=force)
+        return self._post_node_action(node, "uncordon", reason, force=force)
 
     def check_node(self, node: str, reason: str) -> Node:
         """Request an active check.
 
         When the node's ``pending_check`` is None again, ``last_check`` has the result.
         """
-        return self._ask_node(node, "check", reason)
+        return self._post_node_action(node, "check", reason)
 
     def clear_node(self, node: str, reason: str, condition: str | None = None) -> Node:
         """End a node's conditions after a repair. ``condition``: only those of this type."""
-        return self._ask_node(node, "clear", reason, condition=condition)
+        return self._post_node_action(node, "clear", reason, condition=condition)
 
-    def _ask_node(self, node: str, verb: str, reason: str, **more: Any) -> Node:
+    def _post_node_action(self, node: str, verb: str, reason: str, **fields: Any) -> Node:
         return cast(
             "Node",
             self._server.post(
-                f"{_node_path(node)}/{verb}", {"reason": reason, "actor": _actor(), **more}
+                f"{_node_path(node)}/{verb}",
+                {"reason": reason, "actor": _user_and_host(), **fields},
             ),
         )
 
@@ -81,11 +82,13 @@ class NodeClient(BaseClient):
         """Let KeepStep cordon nodes again after its circuit breaker has tripped."""
         return cast(
             "Cluster",
-            self._server.post("/cluster/reset-breaker", {"reason": reason, "actor": _actor()}),
+            self._server.post(
+                "/cluster/reset-breaker", {"reason": reason, "actor": _user_and_host()}
+            ),
         )
 
 
-def _actor() -> str:
+def _user_and_host() -> str:
     try:
         user = getpass.getuser()
     except (ImportError, KeyError, OSError):  # a container's user may have no name
@@ -94,6 +97,7 @@ def _actor() -> str:
 
 
 def _node_path(node: str) -> str:
+    """Return the URL path of a node. Raises ApiError for a name that would lead elsewhere."""
     if node in ("", ".", "..") or "/" in node:
         detail = f"no node has the id or name {node!r}; `keepstep node list` lists them"
         raise ApiError(

@@ -38,20 +38,20 @@ def pack_folder(folder: Path) -> PackedBundle:
     return pack_survey(check_bundle_limits(survey_folder(folder)))
 
 
-def pack_survey(found: FolderSurvey) -> PackedBundle:
+def pack_survey(survey: FolderSurvey) -> PackedBundle:
     """Pack the surveyed files and folders into a bundle. Raises BadInput."""
     target = tempfile.TemporaryFile(prefix="keepstep-pack-")  # noqa: SIM115 - handed to the caller
     try:
         with zipfile.ZipFile(target, "w", zipfile.ZIP_DEFLATED, compresslevel=6) as archive:
-            for file in found.files:
+            for file in survey.files:
                 _add_file(archive, file)
-            for name in found.folders:
+            for name in survey.folders:
                 _add_folder(archive, name)
         size = target.tell()
         if size > MAX_PACKED:
             raise BadInput(
                 f"working_dir: packs to {format_mib(size)}; "
-                f"the limit is {format_mib(MAX_PACKED)}. {_describe_largest(found.files)}"
+                f"the limit is {format_mib(MAX_PACKED)}. {_describe_largest(survey.files)}"
             )
         target.seek(0)
         digest = hashlib.sha256()
@@ -64,38 +64,36 @@ def pack_survey(found: FolderSurvey) -> PackedBundle:
     return PackedBundle(digest.hexdigest(), target)
 
 
-def check_bundle_limits(found: FolderSurvey) -> FolderSurvey:
-    """Return ``found`` if it can be packed as a bundle. Otherwise raise BadInput."""
-    files = found.files
-    if len(files) + len(found.folders) > MAX_ENTRIES:
+def check_bundle_limits(survey: FolderSurvey) -> FolderSurvey:
+    """Return ``survey`` if it can be packed as a bundle. Otherwise raise BadInput."""
+    files = survey.files
+    if len(files) + len(survey.folders) > MAX_ENTRIES:
         raise BadInput(
             f"working_dir: has {len(files)} files; the limit is {MAX_ENTRIES}. "
             f"{_describe_largest(files)}"
         )
-    if found.size > MAX_UNPACKED:
+    if survey.size > MAX_UNPACKED:
         raise BadInput(
-            f"working_dir: has {format_mib(found.size)} in {len(files)} files; "
+            f"working_dir: has {format_mib(survey.size)} in {len(files)} files; "
             f"the limit is {format_mib(MAX_UNPACKED)}. {_describe_largest(files)}"
         )
-    clash = next(
-        (f.name for f in files if f.name == "keepstep.py" or f.name.startswith("keepstep/")), None
-    )
-    if clash is not None:
-        raise BadInput(
-            f"working_dir: {clash}: a top-level `keepstep` module would hide the package that "
-            "scripts import; rename it"
-        )
-    return found
+    for file in files:
+        if file.name == "keepstep.py" or file.name.startswith("keepstep/"):
+            raise BadInput(
+                f"working_dir: {file.name}: a top-level `keepstep` module would hide the package "
+                "that scripts import; rename it"
+            )
+    return survey
 
 
 def _describe_largest(files: tuple[IncludedFile, ...]) -> str:
-    """The five largest paths, whole folders at the top level taken as one."""
+    """Return advice that names the five largest paths: files, or whole top-level folders."""
     sizes: dict[str, int] = {}
-    for found in files:
-        top, slash, _ = found.name.partition("/")
-        sizes[top + slash] = sizes.get(top + slash, 0) + found.size
+    for file in files:
+        top_level_name, slash, _ = file.name.partition("/")
+        sizes[top_level_name + slash] = sizes.get(top_level_name + slash, 0) + file.size
         if slash:
-            sizes[found.name] = found.size
+            sizes[file.name] = file.size
     largest = sorted(sizes.items(), key=lambda item: -item[1])[:5]
     listed = ", ".join(f"{name} {format_mib(size)}" for name, size in largest)
     return (
@@ -104,35 +102,35 @@ def _describe_largest(files: tuple[IncludedFile, ...]) -> str:
     )
 
 
-def _add_file(archive: zipfile.ZipFile, found: IncludedFile) -> None:
-    """Add one file; exactly the size that was counted, so that a file that changes meanwhile is
-    noticed.
-    """
-    info = zipfile.ZipInfo(found.name, EPOCH)
+def _add_file(archive: zipfile.ZipFile, file: IncludedFile) -> None:
+    """Add one file to the zip. Raises BadInput if its size has changed since the survey."""
+    info = zipfile.ZipInfo(file.name, EPOCH)
     info.compress_type = zipfile.ZIP_DEFLATED
-    info.file_size = found.size  # from 2 GiB on an entry has another form
+    info.file_size = file.size  # from 2 GiB on, zipfile must know that it needs ZIP64
     try:
-        with found.path.open("rb") as source:
+        with file.path.open("rb") as source:
             mode = os.fstat(source.fileno()).st_mode
-            info.external_attr = (stat.S_IFREG | (0o755 if mode & 0o100 else 0o644)) << 16
-            written = 0
+            permissions = 0o755 if mode & stat.S_IXUSR else 0o644
+            # A zip keeps the Unix mode in the upper 16 bits.
+            info.external_attr = (stat.S_IFREG | permissions) << 16
+            read_bytes = 0
             with archive.open(info, "w") as target:
                 while chunk := source.read(CHUNK):
-                    written += len(chunk)
-                    if written > found.size:
+                    read_bytes += len(chunk)
+                    if read_bytes > file.size:
                         break
                     target.write(chunk)
     except OSError as error:
-        raise BadInput(f"working_dir: {found.name} cannot be read ({error.strerror})") from error
-    if written != found.size:
+        raise BadInput(f"working_dir: {file.name} cannot be read ({error.strerror})") from error
+    if read_bytes != file.size:
         raise BadInput(
-            f"working_dir: {found.name} changed while it was packed; "
+            f"working_dir: {file.name} changed while it was packed; "
             "submit again when nothing writes to it"
         )
 
 
 def _add_folder(archive: zipfile.ZipFile, name: str) -> None:
     info = zipfile.ZipInfo(name, EPOCH)
-    # The second is what DOS calls a folder.
-    info.external_attr = (stat.S_IFDIR | 0o755) << 16 | 0x10
+    # A zip keeps the Unix mode in the upper 16 bits, and the DOS attributes in the lower ones.
+    info.external_attr = (stat.S_IFDIR | 0o755) << 16 | stat.FILE_ATTRIBUTE_DIRECTORY
     archive.writestr(info, b"")

@@ -66,6 +66,7 @@ def refuse_written_secrets(written: Mapping[str, Any]) -> None:
 
 
 def _names_local_code(command: Any, folder: Path) -> bool:
+    """Return whether a job's command runs, or otherwise names, a file or module in ``folder``."""
     try:
         words = (
             command_line.split_command(command)
@@ -76,7 +77,9 @@ def _names_local_code(command: Any, folder: Path) -> bool:
         return False
     if words and _runs_relative_script(words):
         return True  # even if it is misspelled, so that the error can name the nearest file
-    if words[-2:-1] == ["-c"]:  # a shell may change its folder, so only files that exist count
+    ends_with_inline_code = len(words) >= 2 and words[-2] == "-c"
+    if ends_with_inline_code:
+        # Look at its words too. A shell may change its folder, so only files that exist count.
         words += [word.strip("\"';()") for word in words[-1].split()]
     modules = [module.partition(".")[0] for option, module in pairwise(words) if option == "-m"]
     if any(
@@ -89,6 +92,7 @@ def _names_local_code(command: Any, folder: Path) -> bool:
 
 
 def _runs_relative_script(words: list[str]) -> bool:
+    """Return whether a command starts a script by a path inside its working directory."""
     program = command_line.find_python_program(rank_command("pytorch", words))
     if program is not None and program.kind == "script":
         return _stays_inside(program.argv[0])
@@ -96,4 +100,5 @@ def _runs_relative_script(words: list[str]) -> bool:
 
 
 def _stays_inside(path: str) -> bool:
+    """Return whether ``path`` is relative, and does not lead out of the folder where it begins."""
     return is_plain_path(posixpath.normpath(path))

@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import pathspec
 
@@ -23,20 +23,21 @@ from keepstep.client.errors import BadInput
 from keepstep.common.validation.limits import MAX_NAME
 
 IGNORE_FILES = (".keepstepignore", ".gitignore")
-# A variable, because whoever made the link can also edit the files beside it.
+# This is an environment variable, because whoever made a link can also edit the files beside it.
 LINK_TARGETS = "KEEPSTEP_LINK_TARGETS"
 ALWAYS_LEFT_OUT = ".git"
-# Of folders that would be empty; Python makes the second by itself.
-NOT_MADE = (ALWAYS_LEFT_OUT, "__pycache__")
-OURS = "keepstep/"  # an empty folder of that name would hide KeepStep's own package
+# These are never created as empty folders on the nodes. Python creates __pycache__ by itself.
+NEVER_CREATED_FOLDERS = (ALWAYS_LEFT_OUT, "__pycache__")
+KEEPSTEP_FOLDER = "keepstep/"  # an empty folder of that name would hide KeepStep's own package
 # An ignored folder with more subfolders or entries is made without its subfolders.
-FOLDERS_BELOW = 100
-ENTRIES_BELOW = 20_000
-MANY = 5  # more files of one kind in one folder are listed as one entry
+MAX_IGNORED_SUBFOLDERS = 100
+MAX_IGNORED_ENTRIES = 20_000
+MAX_LISTED_PER_SUFFIX = 5  # more files of one kind in one folder are listed as one entry
 # How many ignored paths a job remembers.
-NAMED = 100
-NAMED_BYTES = 8192
-WEIGH_S = 1.0  # for the sizes of folders that are left out, which may hold millions of files
+MAX_NAMED_PATHS = 100
+MAX_NAMED_BYTES = 8192
+# For the sizes of folders that are left out, which may hold millions of files.
+MEASURING_LIMIT_S = 1.0
 
 
 @dataclass(frozen=True)
@@ -50,11 +51,10 @@ class IncludedFile:
 
 @dataclass(frozen=True)
 class ExcludedPath:
-    """What is not uploaded: a file, a folder (``data/``) or many files of one kind
-    (``data/*.npy``).
+    """A file, a folder (``data/``) or many files of one kind (``data/*.npy``) that are not sent.
 
-    ``size``: bytes; ``at_least``: it may
-    be more.
+    ``rule`` describes the ignore rule that leaves it out. ``size`` is in bytes. ``at_least`` is
+    true if measuring ran out of time, so the real size may be larger.
     """
 
     name: str
@@ -67,8 +67,8 @@ class ExcludedPath:
 class FolderSurvey:
     """What a folder's bundle includes and leaves out.
 
-    ``files`` by name; ``folders``: those that no file brings along; ``left_out``: the largest
-    first.
+    ``files`` is sorted by name. ``folders`` has the empty folders to create. ``left_out`` is sorted
+    by size, largest first.
     """
 
     files: tuple[IncludedFile, ...]
@@ -77,15 +77,16 @@ class FolderSurvey:
 
     @property
     def size(self) -> int:
-        return sum(found.size for found in self.files)
+        return sum(file.size for file in self.files)
 
     def rules(self) -> dict[str, str]:
-        """The rule that left out each path, for the job to remember: as many of the
-        largest as fit.
+        """Return the ignore rule of each excluded path, for the job spec's ``left_out``.
+
+        It lists the largest paths, as many as fit the limits.
         """
         kept: dict[str, str] = {}
-        bytes_left = NAMED_BYTES
-        for item in self.left_out[:NAMED]:
+        bytes_left = MAX_NAMED_BYTES
+        for item in self.left_out[:MAX_NAMED_PATHS]:
             bytes_left -= len(item.name) + len(item.rule)
             if bytes_left < 0:
                 break
@@ -96,8 +97,8 @@ class FolderSurvey:
     def summary(self) -> dict[str, Any]:
         """Return the totals and the largest excluded paths as JSON values."""
         left_out = [
-            {"path": i.name, "bytes": i.size, "at_least": i.at_least, "rule": i.rule}
-            for i in self.left_out[:NAMED]
+            {"path": item.name, "bytes": item.size, "at_least": item.at_least, "rule": item.rule}
+            for item in self.left_out[:MAX_NAMED_PATHS]
         ]
         return {
             "files": len(self.files),
@@ -105,6 +106,13 @@ class FolderSurvey:
             "left_out": left_out,
             "left_out_count": len(self.left_out),
         }
+
+
+class _RuleMatch(NamedTuple):
+    """The ignore rule that matches a path. A rule that begins with "!" does not exclude it."""
+
+    excludes: bool
+    description: str
 
 
 class _IgnoreFile:
@@ -119,20 +127,24 @@ class _IgnoreFile:
         self._lines = [(number, line) for number, line in enumerate(text.splitlines(), 1) if line]
         self._spec = pathspec.GitIgnoreSpec.from_lines([line for _, line in self._lines])
 
-    def verdict(self, name: str) -> tuple[bool, str] | None:
-        """Whether it leaves ``name`` out, and by which rule; None: it says nothing about it."""
-        found = self._spec.check_file(name.removeprefix(self._prefix))
-        if found.include is None or found.index is None:
+    def match_rule(self, name: str) -> _RuleMatch | None:
+        """Return the rule that decides about the path ``name``, or None if no rule matches."""
+        result = self._spec.check_file(name.removeprefix(self._prefix))
+        if result.include is None or result.index is None:
             return None
-        number, line = self._lines[found.index]
-        return found.include, f"{self._name} line {number} ({line.strip()[:100]})"
+        number, line = self._lines[result.index]
+        description = f"{self._name} line {number} ({line.strip()[:100]})"
+        # For pathspec, "include" means that the path belongs to the ignored ones.
+        return _RuleMatch(excludes=result.include, description=description)
 
 
 @dataclass(frozen=True)
 class _PendingFolder:
+    """A folder that the walk still has to enter."""
+
     path: Path
-    prefix: str  # of the names of what is in it
-    above: tuple[Path, ...]  # the real folders on the way down, itself included
+    prefix: str  # what the names of its entries begin with in the zip
+    ancestors: tuple[Path, ...]  # the resolved folders on the way down, itself included
     rules: tuple[_IgnoreFile, ...]
 
 
@@ -146,67 +158,79 @@ def survey_folder(root: Path) -> FolderSurvey:
     files: list[IncludedFile] = []
     folders: set[str] = set()
     left_out: list[ExcludedPath] = []
-    deadline = time.monotonic() + WEIGH_S
+    deadline = time.monotonic() + MEASURING_LIMIT_S
     for name, entry, rule in _walk(root):
         if rule is not None:
-            left_out.append(ExcludedPath(name, rule, *_measure_size(entry, deadline)))
+            size, ran_out_of_time = _measure_size(entry, deadline)
+            left_out.append(ExcludedPath(name, rule, size, at_least=ran_out_of_time))
         if not name.endswith("/"):
-            files += [] if rule is not None else [_describe_file(entry, name)]
-        elif entry.name not in NOT_MADE and not name.startswith(OURS) and _can_be_packed(name):
-            folders.update([name] if rule is None else [name, *_folders_below(entry.path, name)])
-    made = {f"{path}/" for found in files for path in _parents(found.name)}
-    made |= {f"{path}/" for folder in folders for path in _parents(folder.rstrip("/"))}
-    largest = sorted(_group_by_kind(left_out), key=lambda item: (-item.size, item.name))
+            if rule is None:
+                files.append(_describe_file(entry, name))
+        elif (
+            entry.name not in NEVER_CREATED_FOLDERS
+            and not name.startswith(KEEPSTEP_FOLDER)
+            and _can_be_packed(name)
+        ):
+            # An ignored folder is created too, but empty, so that scripts can write into it.
+            folders.add(name)
+            if rule is not None:
+                folders.update(_list_ignored_subfolders(entry.path, name))
+    # Unpacking creates the parents of each entry, so they need no entry of their own.
+    implied_folders = {f"{path}/" for file in files for path in _parents(file.name)}
+    implied_folders |= {f"{path}/" for folder in folders for path in _parents(folder.rstrip("/"))}
+    largest_first = sorted(_group_by_kind(left_out), key=lambda item: (-item.size, item.name))
     return FolderSurvey(
-        tuple(sorted(files, key=lambda found: found.name)),
-        tuple(sorted(folders - made)),
-        tuple(largest),
+        files=tuple(sorted(files, key=lambda file: file.name)),
+        folders=tuple(sorted(folders - implied_folders)),
+        left_out=tuple(largest_first),
     )
 
 
 def _group_by_kind(left_out: list[ExcludedPath]) -> Iterator[ExcludedPath]:
-    """Many files of one kind in one folder as one, such as `data/*.npy`."""
-    kinds: dict[tuple[str, str], list[ExcludedPath]] = {}
+    """Merge many files with the same folder, suffix and rule into one entry like `data/*.npy`."""
+    by_pattern_and_rule: dict[tuple[str, str], list[ExcludedPath]] = {}
     for item in left_out:
-        folder, slash, last = item.name.rpartition("/")
-        suffix = os.path.splitext(last)[1]
-        kinds.setdefault(
-            (f"{folder}{slash}*{suffix}" if suffix else item.name, item.rule), []
-        ).append(item)
-    for (name, rule), items in kinds.items():
-        if len(items) > MANY:
-            yield ExcludedPath(
-                name, rule, sum(item.size for item in items), any(item.at_least for item in items)
-            )
+        folder, slash, basename = item.name.rpartition("/")
+        _, suffix = os.path.splitext(basename)
+        pattern = f"{folder}{slash}*{suffix}" if suffix else item.name
+        by_pattern_and_rule.setdefault((pattern, item.rule), []).append(item)
+    for (pattern, rule), items in by_pattern_and_rule.items():
+        if len(items) > MAX_LISTED_PER_SUFFIX:
+            size = sum(item.size for item in items)
+            yield ExcludedPath(pattern, rule, size, at_least=any(item.at_least for item in items))
         else:
             yield from items
 
 
-def _folders_below(path: str, name: str) -> list[str]:
-    """Those in a folder that is left out; none where they are so many that no script expects them,
-    as in an environment of Python.
+def _list_ignored_subfolders(path: str, name: str) -> list[str]:
+    """Return the zip names of all folders below the ignored folder ``name``, which is at ``path``.
+
+    Return none if it is so large that no script expects them, like a virtual environment.
     """
-    found: list[str] = []
+    subfolders: list[str] = []
     pending = [(path, name)]
-    seen = 0
+    entry_count = 0
     while pending:
         folder, prefix = pending.pop()
         try:
             with os.scandir(folder) as entries:
                 for entry in entries:
-                    seen += 1
-                    if len(found) > FOLDERS_BELOW or seen > ENTRIES_BELOW:
+                    entry_count += 1
+                    if (
+                        len(subfolders) > MAX_IGNORED_SUBFOLDERS
+                        or entry_count > MAX_IGNORED_ENTRIES
+                    ):
                         return []
                     if (
                         entry.is_dir(follow_symlinks=False)
-                        and entry.name not in NOT_MADE
+                        and entry.name not in NEVER_CREATED_FOLDERS
                         and _can_be_packed(f"{prefix}{entry.name}/")
                     ):
-                        found.append(f"{prefix}{entry.name}/")
-                        pending.append((entry.path, found[-1]))
+                        subfolders.append(f"{prefix}{entry.name}/")
+                        pending.append((entry.path, subfolders[-1]))
         except OSError:  # it is left out anyway
             continue
-    return found
+    return subfolders
 
 
 def _can_be_packed(name: str) -> bool:
@@ -220,14 +244,15 @@ def _parents(name: str) -> Iterator[str]:
 
 
 def _walk(root: Path) -> Iterator[tuple[str, os.DirEntry[str], str | None]]:
-    """(name, entry, the rule that leaves it out or None).
+    """Yield the name in the zip, the entry, and the excluding rule or None, for each path.
 
-    A folder is entered once on each way down, so loops of links end in an error.
+    The name of a folder ends with a slash. The walk does not enter ignored folders. It follows
+    links, and raises BadInput if they form a loop.
     """
-    pending = [_PendingFolder(root, "", (root.resolve(),), ())]
+    pending = [_PendingFolder(root, prefix="", ancestors=(root.resolve(),), rules=())]
     while pending:
         folder = pending.pop()
-        rules = (*folder.rules, *_read_ignore_files(folder.path, folder.prefix))
+        rules = (*folder.rules, *_read_ignore_file(folder.path, folder.prefix))
         for entry in _list_entries(folder.path):
             is_folder = _is_folder(entry)
             name = f"{folder.prefix}{entry.name}{'/' if is_folder else ''}"
@@ -237,14 +262,14 @@ def _walk(root: Path) -> Iterator[tuple[str, os.DirEntry[str], str | None]]:
             yield name, entry, rule
             if is_folder and rule is None:
                 target = Path(entry.path).resolve()
-                if target in folder.above:
+                if target in folder.ancestors:
                     text = (
                         f"working_dir: {name.rstrip('/')} is a link to a folder above it; "
                         "remove it or list it in .keepstepignore"
                     )
                     raise BadInput(text)
                 pending.append(
-                    _PendingFolder(Path(entry.path), name, (*folder.above, target), rules)
+                    _PendingFolder(Path(entry.path), name, (*folder.ancestors, target), rules)
                 )
 
 
@@ -265,20 +290,24 @@ def _check_link(root: Path, link: str, name: str) -> None:
         )
 
 
-def _find_ignore_rule(rules: tuple[_IgnoreFile, ...], name: str, last: str) -> str | None:
-    """As git does: the rule nearest to the file that says anything about it decides."""
-    if last == ALWAYS_LEFT_OUT:
+def _find_ignore_rule(rules: tuple[_IgnoreFile, ...], name: str, basename: str) -> str | None:
+    """Return a description of the rule that excludes the path ``name``, or None to upload it.
+
+    As in Git, the nearest ignore file with a matching rule decides.
+    """
+    if basename == ALWAYS_LEFT_OUT:
         return "never uploaded"
-    verdict = next(
-        (said for file in reversed(rules) if (said := file.verdict(name)) is not None), None
-    )
-    return verdict[1] if verdict is not None and verdict[0] else None
+    for ignore_file in reversed(rules):
+        match = ignore_file.match_rule(name)
+        if match is not None:
+            return match.description if match.excludes else None
+    return None
 
 
 def _measure_size(entry: os.DirEntry[str], deadline: float) -> tuple[int, bool]:
-    """(bytes, whether there may be more).
+    """Return the bytes in an ignored file or folder, and whether the deadline cut the count short.
 
-    What cannot be read counts nothing, since it is left out anyway.
+    Unreadable entries count as empty, since they are left out anyway.
     """
     total = 0
     pending = [entry]
@@ -309,8 +338,10 @@ def _list_entries(folder: Path) -> list[os.DirEntry[str]]:
 
 
 def _is_folder(entry: os.DirEntry[str]) -> bool:
-    """What cannot be followed counts as a file: it may be ignored, else ``_describe_file`` says
-    why.
+    """Return whether an entry is a folder, or a link to one.
+
+    A link that cannot be followed counts as a file. Unless it is ignored, ``_describe_file`` then
+    reports the error.
     """
     try:
         return entry.is_dir()
@@ -319,6 +350,7 @@ def _is_folder(entry: os.DirEntry[str]) -> bool:
 
 
 def _describe_file(entry: os.DirEntry[str], name: str) -> IncludedFile:
+    """Return the bundle's entry for a file. Raises BadInput if the file cannot be packed."""
     remedy = "remove it or list it in .keepstepignore"
     try:
         info = entry.stat()
@@ -353,7 +385,8 @@ def _describe_file(entry: os.DirEntry[str], name: str) -> IncludedFile:
     return IncludedFile(name, Path(entry.path), info.st_size)
 
 
-def _read_ignore_files(folder: Path, prefix: str) -> list[_IgnoreFile]:
+def _read_ignore_file(folder: Path, prefix: str) -> list[_IgnoreFile]:
+    """Return the folder's ignore file as a list of one, or an empty list if it has none."""
     for candidate in IGNORE_FILES:
         path = folder / candidate
         if path.is_file():

@@ -15,8 +15,8 @@ from keepstep.command.translation import find_tool
 from keepstep.frameworks import registry
 from keepstep.frameworks.registry import BASES
 
-OWN_MODULES = {row.module: name for name, row in BASES.items() if row.module}
-LIBRARIES = {library: name for name, row in BASES.items() for library in row.implied_by}
+FRAMEWORK_BY_MODULE = {row.module: name for name, row in BASES.items() if row.module}
+FRAMEWORK_BY_LIBRARY = {library: name for name, row in BASES.items() for library in row.implied_by}
 
 
 def guess_fields(spec: Mapping[str, Any], folder: Path | None) -> dict[str, str]:
@@ -39,8 +39,10 @@ def guess_fields(spec: Mapping[str, Any], folder: Path | None) -> dict[str, str]
         framework = guess_framework(command, folder) if folder else "plain"
     except (ValueError, LookupError, TypeError, OSError):  # the server explains a bad spec
         return {}
-    # One rank runs as it does alone.
-    return {"framework": framework} | ({"strategy": "auto"} if framework == "pytorch" else {})
+    if framework == "pytorch":
+        # With this strategy, a single rank runs as it would without KeepStep.
+        return {"framework": framework, "strategy": "auto"}
+    return {"framework": framework}
 
 
 def guess_framework(command: Sequence[str], folder: Path) -> str:
@@ -48,21 +50,29 @@ def guess_framework(command: Sequence[str], folder: Path) -> str:
 
     Else return "plain".
     """
-    found = _find_frameworks(command, folder, with_optional=True)
-    if len(found) > 1:  # a library of models may have readers for the files of other frameworks
-        found &= _find_frameworks(command, folder, with_optional=False)
-    return found.pop() if len(found) == 1 else "plain"
+    frameworks = _find_frameworks(command, folder, with_optional=True)
+    if len(frameworks) > 1:
+        # A library of models may have readers for the files of other frameworks.
+        frameworks &= _find_frameworks(command, folder, with_optional=False)
+    return frameworks.pop() if len(frameworks) == 1 else "plain"
 
 
 def _find_frameworks(command: Sequence[str], folder: Path, with_optional: bool) -> set[str]:
+    """Return the frameworks that the command's program imports.
+
+    ``with_optional`` also counts optional imports, as ``ImportScan`` defines them.
+    """
     program = find_python_program(command)
     script = next((folder / word for word in command if word.endswith(".py")), None)
     if program is not None and program.kind != "script":
-        acts = ImportScan([str(folder)], with_optional).read_program(program)
+        actions = ImportScan([str(folder)], with_optional).read_program(program)
     elif script is not None and script.is_file():
-        acts = ImportScan([str(script.parent), str(folder)], with_optional).read_file(script)
+        actions = ImportScan([str(script.parent), str(folder)], with_optional).read_file(script)
     else:
         return set()
-    modules = {act.name for act in acts if act.kind in IMPORTS}
-    table = OWN_MODULES if modules & OWN_MODULES.keys() else LIBRARIES
-    return {table[module] for module in modules & table.keys()}
+    modules = {action.name for action in actions if action.kind in IMPORTS}
+    # A library that implies a framework counts only if no framework is imported directly.
+    framework_by_module = (
+        FRAMEWORK_BY_MODULE if modules & FRAMEWORK_BY_MODULE.keys() else FRAMEWORK_BY_LIBRARY
+    )
+    return {framework_by_module[module] for module in modules & framework_by_module.keys()}

@@ -1,7 +1,6 @@
 """Reads a job spec and packs its ``working_dir`` for the upload.
 
-What the fields may hold is the server's to say: its rules are those that count, and a client may be
-older.
+Only the server validates the fields, because a client may be older than the server.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from keepstep.common.validation.field_paths import (
 )
 from keepstep.common.validation.json_limits import has_more_entries
 
-LARGEST = 1024 * 1024  # characters of a job file; the server accepts as many bytes
+MAX_FILE_CHARACTERS = 1024 * 1024  # characters of a job file; the server accepts as many bytes
 MAX_DUPLICATES = 200  # to report; aliases can repeat one very often
 # Their numbers become text, so that 0.10 and 007 stay what they are.
 AS_WRITTEN = ("command", "env")
@@ -71,9 +70,8 @@ for _tag in ("int", "float", "bool"):
 class LoadedJobSpec:
     """A job spec and the code to upload with it.
 
-    ``spec``: as the server takes it, without ``working_dir``.
-
-    ``upload``: what of that folder the job gets; None: there is none.
+    ``spec`` has the form that the server takes, without ``working_dir``. ``upload`` lists the files
+    of that folder that the job gets, or is None if the job has no such folder.
     """
 
     spec: dict[str, Any]
@@ -95,69 +93,73 @@ def read_job_file(
     """
     if isinstance(source, Mapping):
         spec = dict(source)
-        base = Path()
+        base_folder = Path()
     else:
         path = Path(source)
         spec = _parse_file(path)
-        base = Path() if str(path) == "-" else path.parent
-    written = dict(spec)
+        base_folder = Path() if str(path) == "-" else path.parent
+    spec_as_written = dict(spec)
     if changes:
         spec = apply_changes(spec, changes)
-        base = Path() if "working_dir" in changes else base
+        if "working_dir" in changes:  # it does not come from the file, so it is not relative to it
+            base_folder = Path()
     is_file = not isinstance(source, Mapping) and Path(source).is_file()
-    if is_file and "working_dir" not in spec and needs_folder(spec, base):
-        refuse_written_secrets(written)
+    if is_file and "working_dir" not in spec and needs_folder(spec, base_folder):
+        refuse_written_secrets(spec_as_written)
         spec["working_dir"] = "."
     skips_folder = is_file and "working_dir" not in spec and spec.get("bundle") is None
     folder = spec.pop("working_dir", None)
     if folder is not None and spec.get("bundle") is not None:
         raise BadInput("working_dir: give either working_dir or bundle, not both")
-    wrong = [
+    problems = [
         *_fill_from_environment(spec, "env"),
         *_fill_from_environment(spec, "secrets"),
-        *_local_settings(spec),
+        *_check_accelerate_defaults(spec),
     ]
-    if wrong:
-        raise BadInput(*wrong)
-    upload = None if folder is None else survey_working_dir(folder, base)
-    guessed = guess_fields(spec, None if folder is None else base / Path(folder).expanduser())
+    if problems:
+        raise BadInput(*problems)
+    upload = None if folder is None else survey_working_dir(folder, base_folder)
+    guessed = guess_fields(
+        spec, None if folder is None else base_folder / Path(folder).expanduser()
+    )
     return LoadedJobSpec(spec | guessed, upload, skips_folder, guessed)
 
 
 def apply_changes(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``spec`` with new values by dotted name.
 
-    As in a retry, a mapping changes only the entries that it names. Raises BadInput.
+    As in a retry, a mapping changes only the entries that it names. In sections such as ``env``,
+    None removes an entry. Raises BadInput.
     """
     if lacks_goal(changes):
         raise BadInput(f"sweep.metric.goal: {GOAL_REQUIRED}")
-    new = dict(spec)
+    new_spec = dict(spec)
     for name, value in changes.items():
-        section, *below = split_field_name(name)
-        entries = {below[0]: value} if below else value
-        old = new.get(section)
-        if not isinstance(entries, dict):
-            new[section] = value
+        section, *inner_keys = split_field_name(name)
+        new_entries = {inner_keys[0]: value} if inner_keys else value
+        old_entries = new_spec.get(section)
+        if not isinstance(new_entries, dict):
+            new_spec[section] = value
             continue
-        if not isinstance(old, dict | None):
+        if not isinstance(old_entries, dict | None):
             raise BadInput(f"{name}: cannot be set, because {section} is not a mapping")
-        if len(below) == 2:
-            field, inner_field = below
-            siblings = (old or {}).get(field)
+        old_entries = old_entries or {}
+        if len(inner_keys) == 2:  # such as sweep.metric.goal
+            field, inner_field = inner_keys
+            siblings = old_entries.get(field)
             if not isinstance(siblings, dict | None):
                 raise BadInput(f"{name}: cannot be set, because {section}.{field} is not a mapping")
-            entries = {field: {**(siblings or {}), inner_field: value}}
-        removed = {key for key, entry in entries.items() if entry is None and section in ENTRIES}
-        unknown = removed - set(old or ())
-        if unknown:
-            raise BadInput(
-                f"{_without_secrets(f'{section}.{unknown.pop()}')}: does not exist, "
-                "so it cannot be removed"
-            )
-        new[section] = {
-            key: entry for key, entry in ((old or {}) | entries).items() if key not in removed
+            new_entries = {field: {**(siblings or {}), inner_field: value}}
+        removed = {
+            key for key, entry in new_entries.items() if entry is None and section in ENTRIES
         }
-    return new
+        unknown = removed - set(old_entries)
+        if unknown:
+            unknown_field = _hide_misplaced_secret(f"{section}.{unknown.pop()}")
+            raise BadInput(f"{unknown_field}: does not exist, so it cannot be removed")
+        merged = old_entries | new_entries
+        new_spec[section] = {key: entry for key, entry in merged.items() if key not in removed}
+    return new_spec
 
 
 def survey_working_dir(folder: object, base: Path | None = None) -> FolderSurvey:
@@ -171,34 +173,39 @@ def survey_working_dir(folder: object, base: Path | None = None) -> FolderSurvey
 
 
 def _fill_from_environment(spec: dict[str, Any], section: str) -> list[str]:
-    """Take the values that are null from this process's environment.
+    """Replace the nulls in ``spec[section]`` by values from this process's environment.
 
-    Return a line for each that is not there.
+    Return an error line for each variable that is not set.
     """
     values = spec.get(section)
     if not isinstance(values, dict):
         return []
-    wanted = [name for name, value in values.items() if value is None and _is_name(name)]
+    null_names = [
+        name for name, value in values.items() if value is None and _is_variable_name(name)
+    ]
     quote = escape_dollars if section == "env" else str
     spec[section] = values | {
-        name: quote(os.environ[name]) for name in wanted if name in os.environ
+        name: quote(os.environ[name]) for name in null_names if name in os.environ
     }
-    missing = (
+    missing_template = (
         "has no value, and the environment variable {0} is not set; export {0}, or write a value"
     )
     return [
-        f"{section}.{name}: {missing.format(name)}" for name in wanted if name not in os.environ
+        f"{section}.{name}: {missing_template.format(name)}"
+        for name in null_names
+        if name not in os.environ
     ]
 
 
-def _local_settings(spec: dict[str, Any]) -> list[str]:
-    """Return a line if the command would train with other settings on this machine than
-    in the job.
+def _check_accelerate_defaults(spec: dict[str, Any]) -> list[str]:
+    """Return an error line if the command would read this machine's default Accelerate config.
+
+    The job does not get that file, so it would train with other settings than it does here.
     """
-    home = os.environ.get(
-        "HF_HOME", os.path.join(os.environ.get("XDG_CACHE_HOME", "~/.cache"), "huggingface")
-    )
-    if not os.path.isfile(file := os.path.expanduser(f"{home}/accelerate/default_config.yaml")):
+    cache_home = os.environ.get("XDG_CACHE_HOME", "~/.cache")
+    hf_home = os.environ.get("HF_HOME", os.path.join(cache_home, "huggingface"))
+    config_file = os.path.expanduser(f"{hf_home}/accelerate/default_config.yaml")
+    if not os.path.isfile(config_file):
         return []
     try:
         command = spec["command"]
@@ -206,17 +213,15 @@ def _local_settings(spec: dict[str, Any]) -> list[str]:
         launch = parse_launch(spec.get("framework") or "pytorch", words)
     except (ValueError, LookupError, TypeError):  # the server explains a bad spec
         return []
-    return (
-        [f"command: {DEFAULT_CONFIG.format(file)}"]
-        if launch and launch.reads_default_config()
-        else []
-    )
+    if launch and launch.reads_default_config():
+        return [f"command: {DEFAULT_CONFIG.format(config_file)}"]
+    return []
 
 
-def _is_name(name: object) -> bool:
-    """Whether a variable can be called so.
+def _is_variable_name(name: object) -> bool:
+    """Return whether ``name`` is valid for an environment variable.
 
-    What cannot, under ``secrets``, may be a value that was taken for a name: never repeat it.
+    Under ``secrets``, an invalid name may be a secret value in the wrong place. Never print it.
     """
     return isinstance(name, str) and name.isascii() and name.isidentifier()
 
@@ -236,45 +241,51 @@ def parse_job_file(text: str, source: str) -> dict[str, Any]:
     ``source``: what errors call the text. Raises BadInput.
     """
     try:
-        spec, twice = _load_spec(text)
+        spec, duplicate_fields = _load_spec(text)
     except yaml.YAMLError as error:
         raise BadInput(f"{source}: not valid YAML: {explain_yaml_error(error)}") from None
     if not isinstance(spec, dict):
         raise BadInput(f"{source}: must be a mapping of fields such as framework and command")
-    if twice:
-        raise BadInput(*dict.fromkeys(f"{_without_secrets(field)}: {TWICE}" for field in twice))
+    if duplicate_fields:
+        raise BadInput(
+            *dict.fromkeys(
+                f"{_hide_misplaced_secret(field)}: {TWICE}" for field in duplicate_fields
+            )
+        )
     return spec
 
 
-def _without_secrets(field: str) -> str:
+def _hide_misplaced_secret(field: str) -> str:
+    """Return a dotted field name for an error, or only "secrets" if the key may be a secret."""
     section, _, name = field.partition(".")
-    return field if section != "secrets" or _is_name(name) else section
+    return field if section != "secrets" or _is_variable_name(name) else section
 
 
 def _read_text(path: Path) -> str:
     with nullcontext(sys.stdin) if str(path) == "-" else path.open(encoding="utf-8") as file:
-        text = file.read(LARGEST + 1)
-    if len(text) > LARGEST:
+        text = file.read(MAX_FILE_CHARACTERS + 1)
+    if len(text) > MAX_FILE_CHARACTERS:
         raise BadInput(
-            f"{path}: has more than {LARGEST} characters; put long text into a file of working_dir"
+            f"{path}: has more than {MAX_FILE_CHARACTERS} characters; "
+            "put long text into a file of working_dir"
         )
     return text
 
 
 def _load_spec(text: str) -> tuple[Any, list[str]]:
-    """The spec, and the names in it that occur twice.
+    """Parse JSON or YAML. Return the spec, and the dotted names of the keys that occur twice.
 
-    JSON by its own rules: YAML would not join the halves of an escaped emoji.
+    JSON gets its own parser, because YAML would not join the two halves of an escaped emoji.
     """
-    # Otherwise the YAML loader stops at that limit.
+    # Text with too many entries goes to the YAML loader, which rejects it at that limit.
     if not has_more_entries(text.encode(errors="replace"), MAX_WRITTEN):
         with suppress(ValueError, RecursionError):
-            return load_json(text), _list_duplicates(
-                json.loads(text, object_pairs_hook=KeyValuePairs)
-            )
-    return _with_text(
+            spec = load_json(text)
+            return spec, _list_duplicates(json.loads(text, object_pairs_hook=KeyValuePairs))
+    spec = _keep_numbers_as_written(
         yaml.load(text, RestrictedYamlLoader), yaml.load(text, _NumbersAsTextLoader)
-    ), _list_duplicates(yaml.load(text, _PairsLoader))
+    )
+    return spec, _list_duplicates(yaml.load(text, _PairsLoader))
 
 
 def _list_duplicates(written: Any) -> list[str]:
@@ -286,12 +297,13 @@ def load_json(text: str | bytes | bytearray) -> Any:
 
     Raises ValueError, RecursionError.
     """
-    return _with_text(json.loads(text), json.loads(text, parse_int=str, parse_float=str))
-
-
-def _with_text(spec: Any, written: Any) -> Any:
-    return (
-        spec | {name: written[name] for name in AS_WRITTEN if name in spec}
-        if isinstance(spec, dict)
-        else spec
+    return _keep_numbers_as_written(
+        json.loads(text), json.loads(text, parse_int=str, parse_float=str)
     )
+
+
+def _keep_numbers_as_written(spec: Any, spec_with_text_numbers: Any) -> Any:
+    """Return ``spec`` with ``command`` and ``env`` from a parse that kept numbers as text."""
+    if not isinstance(spec, dict):
+        return spec
+    return spec | {name: spec_with_text_numbers[name] for name in AS_WRITTEN if name in spec}

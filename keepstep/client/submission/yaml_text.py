@@ -1,8 +1,7 @@
-"""YAML as job files and `--set` use it: the values of JSON, within limits that protect memory and
-stack.
+"""Loads the YAML of job files and `--set`: JSON's values, within limits on memory and stack.
 
-Invariant: whatever a text holds, loading it ends soon, with a value or with a ``yaml.YAMLError``,
-of which ``explain_yaml_error`` names the place.
+Invariant: whatever a text holds, loading it ends soon, with a value or with a ``yaml.YAMLError``.
+``explain_yaml_error`` names the place of that error.
 """
 
 from __future__ import annotations
@@ -11,11 +10,11 @@ from typing import Any, ClassVar
 
 import yaml
 
-LEVELS = 50
-VALUES = 100_000
+MAX_LEVELS = 50
+MAX_VALUES = 100_000
 TOO_MUCH = (
-    f"more than {LEVELS} levels or {VALUES} values, counting all that an alias (*) stands for; "
-    "a job spec needs far fewer"
+    f"more than {MAX_LEVELS} levels or {MAX_VALUES} values, "
+    "counting all that an alias (*) stands for; a job spec needs far fewer"
 )
 # Names and values in the text, which are slow to parse; the server accepts 5,000 pairs.
 MAX_WRITTEN = 11_000
@@ -45,14 +44,16 @@ class RestrictedYamlLoader(yaml.SafeLoader):
     def __init__(self, stream: str) -> None:
         super().__init__(stream)
         self._level = 0
-        self._written = 0
-        # Levels and values below each finished node.
-        self._extents: dict[yaml.Node | None, tuple[int, int]] = {}
+        self._written_node_count = 0
+        # For each finished node: how deep it is nested, and how many values it holds, with all
+        # aliases expanded.
+        self._levels_and_values: dict[yaml.Node | None, tuple[int, int]] = {}
 
     def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
+        """Compose a node as PyYAML does, but reject a text that is too large or too deep."""
         event = self.peek_event()  # type: ignore[no-untyped-call]
-        self._written += 1
-        if self._written > MAX_WRITTEN:
+        self._written_node_count += 1
+        if self._written_node_count > MAX_WRITTEN:
             problem = (
                 f"more than {MAX_WRITTEN} names and values; put long lists into a file of the code"
             )
@@ -63,17 +64,18 @@ class RestrictedYamlLoader(yaml.SafeLoader):
                 problem_mark=event.start_mark,
             )
         self._level += 1
-        node = super().compose_node(parent, index) if self._level <= LEVELS else None
+        node = super().compose_node(parent, index) if self._level <= MAX_LEVELS else None
         self._level -= 1
         if node is not None and not isinstance(event, yaml.AliasEvent):
-            inner = [self._extents[child] for child in _children(node)]
-            self._extents[node] = (
-                1 + max((levels for levels, _ in inner), default=0),
-                1 + sum(values for _, values in inner),
+            child_extents = [self._levels_and_values[child] for child in _children(node)]
+            self._levels_and_values[node] = (
+                1 + max((levels for levels, _ in child_extents), default=0),
+                1 + sum(values for _, values in child_extents),
             )
-        # A node that contains itself is not finished.
-        levels, values = self._extents.get(node, (LEVELS, VALUES))
-        if self._level + levels > LEVELS or values >= VALUES:
+        # A node has no entry if it lies too deep, or is an alias inside its own anchor. The default
+        # rejects both.
+        levels, values = self._levels_and_values.get(node, (MAX_LEVELS, MAX_VALUES))
+        if self._level + levels > MAX_LEVELS or values >= MAX_VALUES:
             raise RejectedYamlError(problem=TOO_MUCH, problem_mark=event.start_mark)
         return node
 
@@ -97,11 +99,11 @@ class RestrictedYamlLoader(yaml.SafeLoader):
 
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
         try:
-            if node.tag.endswith((":int", ":float")) and len(node.value) > LONGEST_NUMBER:
+            is_number = node.tag.endswith((":int", ":float"))
+            if is_number and len(node.value) > LONGEST_NUMBER:
                 raise ValueError
-            if node.tag.endswith((":int", ":float", ":bool")) and not isinstance(
-                node, yaml.ScalarNode
-            ):
+            must_be_scalar = is_number or node.tag.endswith(":bool")
+            if must_be_scalar and not isinstance(node, yaml.ScalarNode):
                 raise ValueError
             return super().construct_object(node, deep)
         except (ValueError, LookupError, OverflowError):
@@ -127,12 +129,12 @@ def explain_yaml_error(error: Exception) -> str:
     """Say what is wrong and where, without quoting the line, which may hold a secret."""
     if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
         return "it is not UTF-8 text, or contains characters that YAML does not allow"
-    described = isinstance(
+    has_usable_message = isinstance(
         error, yaml.scanner.ScannerError | yaml.parser.ParserError | RejectedYamlError
     )
     problem = (
         error.problem
-        if described
+        if has_usable_message
         else "unknown alias (*) or tag (!); put text that starts with * or ! into quotes"
     )
     if error.context == "expected a single document in the stream":

@@ -1,6 +1,6 @@
 """Downloads a job's files.
 
-Each grows under a hidden name, and gets its own only after its checksum is verified.
+Each file grows under a hidden name, and gets its real name only after its checksum is verified.
 """
 
 from __future__ import annotations
@@ -30,11 +30,13 @@ T = TypeVar("T")
 
 
 def choose_files(
-    job: str, what: str | None, outputs: Sequence[str], listed: Callable[[str], Sequence[File]]
+    job: str, what: str | None, outputs: Sequence[str], list_files: Callable[[str], Sequence[File]]
 ) -> dict[str, File]:
-    """Return the files that ``what`` names, by their path in the target folder.
+    """Return the files to download, by their path in the target folder.
 
-    Raises BadInput if there are none.
+    ``what`` is the name of one of the job's ``outputs``, a path among its files, or None for all
+    outputs. ``list_files`` returns the job's files at or below a path. Raises BadInput if there are
+    none.
     """
     if what is None and not outputs:
         raise BadInput(
@@ -42,39 +44,26 @@ def choose_files(
             f"Name a path from `keepstep files {job}`, such as work"
         )
     name = (what or "").rstrip("/")
-    tops = (
-        ["outputs"]
-        if what is None
-        else [f"outputs/{name}"]
-        if name in outputs
-        else [name, f"work/{name}"]
-    )
-    for top in filter(None, tops):
-        files = listed(top)
-        if files:
-            chosen = {
-                file["path"][len(top) + 1 :] or top.rpartition("/")[2]: file for file in files
-            }
-            odd = next((path for path in chosen if not is_plain_path(path)), None)
-            if odd:
+    if what is None:
+        candidate_roots = ["outputs"]
+    elif name in outputs:
+        candidate_roots = [f"outputs/{name}"]
+    else:
+        candidate_roots = [name, f"work/{name}"]
+    for root in filter(None, candidate_roots):
+        files = list_files(root)
+        if not files:
+            continue
+        chosen = {_path_in_target(file["path"], root): file for file in files}
+        _check_target_paths(chosen)
+        if what is None:
+            missing_outputs = set(outputs) - {path.partition("/")[0] for path in chosen}
+            if missing_outputs:
                 raise BadInput(
-                    f"the server lists the path {odd!r}, which would leave the folder. "
-                    "Nothing was downloaded"
-                )
-            odd = next((path for path in chosen if not can_create(path)), None)
-            if odd:
-                raise BadInput(
-                    f"Windows does not allow the name {odd!r}, so nothing was downloaded. "
-                    "Choose other files, or use WSL"
-                )
-            if what is None and (
-                absent := set(outputs) - {path.partition("/")[0] for path in chosen}
-            ):
-                raise BadInput(
-                    f"the output {min(absent)} of job {job} is not stored yet. "
+                    f"the output {min(missing_outputs)} of job {job} is not stored yet. "
                     "Wait for the job, or name another output"
                 )
-            return chosen
+        return chosen
     if what is None or name in outputs:
         raise BadInput(
             f"job {job} has not stored its outputs. It does that when it succeeds; "
@@ -85,23 +74,43 @@ def choose_files(
     )
 
 
+def _path_in_target(path: str, root: str) -> str:
+    """Return ``path`` relative to ``root``, or just the file's name if ``root`` is that file."""
+    relative_path = path[len(root) + 1 :]
+    return relative_path or root.rpartition("/")[2]
+
+
+def _check_target_paths(chosen: dict[str, File]) -> None:
+    """Raise BadInput if a path would leave the target folder, or this system forbids it."""
+    escaping_path = next((path for path in chosen if not is_plain_path(path)), None)
+    if escaping_path:
+        raise BadInput(
+            f"the server lists the path {escaping_path!r}, which would leave the folder. "
+            "Nothing was downloaded"
+        )
+    forbidden_path = next((path for path in chosen if not can_create(path)), None)
+    if forbidden_path:
+        raise BadInput(
+            f"Windows does not allow the name {forbidden_path!r}, so nothing was downloaded. "
+            "Choose other files, or use WSL"
+        )
+
+
 @dataclass
 class FileDownloader:
     """Downloads and verifies a job's files.
 
-    ``server`` returns the current connection.
-
-    ``route``: of the job's files. ``progress`` gets the bytes done so far.
-
-    ``top``: the part of each target's path that the user has chosen.
+    ``server`` returns the current connection. ``route`` is the URL path of the job's files.
+    ``progress`` gets the bytes done so far. ``top`` is the folder that the user has chosen, so
+    links in its path are trusted.
     """
 
     server: Callable[[], HttpTransport]
     route: str
     progress: Callable[[int], object]
     top: Path
-    _done: int = 0
-    _heard_at: float = 0.0
+    _done_bytes: int = 0
+    _last_progress_at: float = 0.0
 
     def fetch(self, file: File, target: Path) -> File:
         """Make ``target`` a verified copy of ``file``, and return ``file`` with its checksum.
@@ -109,70 +118,77 @@ class FileDownloader:
         Raises DownloadDamaged, OSError.
         """
         if file["xxh3"] is None:
-            file = self._patiently(
+            file = self._retry_during_outage(
                 lambda: self.server().get_within(
                     f"{self.route}/checksum", PATIENT, path=file["path"]
                 )
             )
-        with enter_target_folder(self.top, target.parent) as folder:
-            if _has_copy(folder, _name_in(folder, target), file):
-                self._advance(file["bytes"])
+        with enter_target_folder(self.top, target.parent) as folder_fd:
+            if _has_copy(folder_fd, _name_for_dir_fd(folder_fd, target), file):
+                self._add_progress(file["bytes"])
             else:
-                self._write(file, folder, target)
+                self._download(file, folder_fd, target)
         return file
 
-    def _write(self, file: File, folder: int | None, target: Path) -> None:
-        part = _name_in(
-            folder,
-            target.with_name(f".keepstep-{xxhash.xxh3_64_hexdigest(target.name.encode())}.part"),
-        )
-        with _open_file(folder, part, "a+b") as opened:
+    def _download(self, file: File, folder_fd: int | None, target: Path) -> None:
+        """Download into a hidden file, or continue one, and rename it to ``target`` if intact."""
+        name_hash = xxhash.xxh3_64_hexdigest(target.name.encode())
+        part = _name_for_dir_fd(folder_fd, target.with_name(f".keepstep-{name_hash}.part"))
+        with _open_file(folder_fd, part, "a+b") as opened:
             is_locked = _lock(opened, target)
-            is_intact = self._fill(file, opened)
-            if not is_locked:
+            is_intact = self._complete_and_verify(file, opened)
+            if not is_locked:  # Windows cannot rename an open file
                 opened.close()
             if is_intact:
-                os.replace(part, _name_in(folder, target), src_dir_fd=folder, dst_dir_fd=folder)
+                os.replace(
+                    part,
+                    _name_for_dir_fd(folder_fd, target),
+                    src_dir_fd=folder_fd,
+                    dst_dir_fd=folder_fd,
+                )
                 return
-            os.unlink(part, dir_fd=folder)
+            os.unlink(part, dir_fd=folder_fd)
         raise DownloadDamaged(
             f"{file['path']} does not match its checksum. If the job is writing it, try again; "
             "otherwise, check storage"
         )
 
-    def _fill(self, file: File, opened: IO[bytes]) -> bool:
+    def _complete_and_verify(self, file: File, opened: IO[bytes]) -> bool:
         """Add the missing bytes, and return whether the checksum matches."""
-        self._advance(opened.tell())
-        for _ in range(2):  # the first bytes may be those of an earlier version
-            self._patiently(lambda: self._append(file, opened))
+        self._add_progress(opened.tell())
+        # The bytes already there may come from an earlier version, so a second try starts over.
+        for _ in range(2):
+            self._retry_during_outage(lambda: self._append_missing_bytes(file, opened))
             opened.flush()
             if _checksum(opened) == file["xxh3"]:
                 os.fsync(opened.fileno())
                 return True
-            self._advance(-opened.tell())
-            opened.truncate(opened.seek(0))
+            self._add_progress(-opened.tell())
+            opened.seek(0)
+            opened.truncate(0)
         return False
 
-    def _append(self, file: File, opened: IO[bytes]) -> None:
+    def _append_missing_bytes(self, file: File, opened: IO[bytes]) -> None:
         if opened.tell() < file["bytes"]:
             for chunk in self.server().byte_range(
                 f"{self.route}/download", opened.tell(), file["bytes"], path=file["path"]
             ):
                 opened.write(chunk)
-                self._heard_at = time.monotonic()
-                self._advance(len(chunk))
+                self._last_progress_at = time.monotonic()
+                self._add_progress(len(chunk))
 
-    def _advance(self, size: int) -> None:
-        self._done += size
-        self.progress(self._done)
+    def _add_progress(self, size: int) -> None:
+        self._done_bytes += size
+        self.progress(self._done_bytes)
 
-    def _patiently(self, call: Callable[[], T]) -> T:
-        self._heard_at = time.monotonic()
+    def _retry_during_outage(self, call: Callable[[], T]) -> T:
+        """Repeat ``call`` while the server is down, until no byte has come for PATIENCE_S."""
+        self._last_progress_at = time.monotonic()
         while True:
             try:
                 return call()
             except ServerDown as error:
-                if time.monotonic() - self._heard_at > PATIENCE_S:
+                if time.monotonic() - self._last_progress_at > PATIENCE_S:
                     raise ServerDown(
                         f"{error.what}. Run the download again to continue it",
                         nothing_listens=False,
@@ -198,12 +214,14 @@ def _lock(opened: IO[bytes], target: Path) -> bool:
     return True
 
 
-def _name_in(folder: int | None, path: Path) -> str:
-    return str(path) if folder is None else path.name
+def _name_for_dir_fd(folder_fd: int | None, path: Path) -> str:
+    """Return the name to pass with ``dir_fd=folder_fd``. Without a descriptor, it is the path."""
+    return str(path) if folder_fd is None else path.name
 
 
-def _open_file(folder: int | None, name: str, mode: str) -> IO[bytes]:
-    if folder is None:
+def _open_file(folder_fd: int | None, name: str, mode: str) -> IO[bytes]:
+    """Open a file in the target folder, but never through a link, which a job may have planted."""
+    if folder_fd is None:
         if os.path.islink(name):
             raise BadInput(f"{name} is a link. Download into a new folder")
         return open(name, mode)
@@ -211,16 +229,17 @@ def _open_file(folder: int | None, name: str, mode: str) -> IO[bytes]:
         name,
         mode,
         opener=lambda _, flags: os.open(
-            name, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666, dir_fd=folder
+            name, flags | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666, dir_fd=folder_fd
         ),
     )
 
 
-def _has_copy(folder: int | None, name: str, file: File) -> bool:
+def _has_copy(folder_fd: int | None, name: str, file: File) -> bool:
+    """Return whether ``name`` already is an intact copy of ``file``."""
     with suppress(FileNotFoundError):
-        info = os.lstat(name, dir_fd=folder)
+        info = os.lstat(name, dir_fd=folder_fd)
         if stat.S_ISREG(info.st_mode) and info.st_size == file["bytes"]:
-            with _open_file(folder, name, "rb") as opened:
+            with _open_file(folder_fd, name, "rb") as opened:
                 return _checksum(opened) == file["xxh3"]
     return False
 

@@ -23,20 +23,23 @@ def walk_files(
 
 
 def _walk_folder(
-    folder: str, prefix: str, above: frozenset[tuple[int, int]], broken: Callable[[str], None]
+    folder: str,
+    prefix: str,
+    ancestor_inodes: frozenset[tuple[int, int]],
+    on_broken_link: Callable[[str], None],
 ) -> Iterator[tuple[str, os.stat_result]]:
     info = os.stat(folder)
-    identity = (info.st_dev, info.st_ino)
-    if identity in above:  # a link leads back up
+    inode = (info.st_dev, info.st_ino)
+    if inode in ancestor_inodes:  # a link leads back up
         return
     with os.scandir(folder) as listed:
         entries = sorted(listed, key=lambda entry: entry.name)
     for entry in entries:
         if entry.is_dir():
             yield from _walk_folder(
-                entry.path, f"{prefix}{entry.name}/", above | {identity}, broken
+                entry.path, f"{prefix}{entry.name}/", ancestor_inodes | {inode}, on_broken_link
             )
         elif entry.is_file():
             yield prefix + entry.name, entry.stat()
         elif entry.is_symlink() and not os.path.exists(entry.path):
-            broken(entry.path)
+            on_broken_link(entry.path)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import re
+import stat
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -15,7 +16,8 @@ from pathlib import Path
 from keepstep.client.errors import BadInput
 from keepstep.compat import HAS_DIR_FD
 
-_FOLDER = getattr(os, "O_PATH", os.O_RDONLY) | getattr(os, "O_DIRECTORY", 0)  # macOS lacks O_PATH
+# macOS lacks O_PATH.
+_FOLDER_FLAGS = getattr(os, "O_PATH", os.O_RDONLY) | getattr(os, "O_DIRECTORY", 0)
 # With a colon, a name could choose another drive. Windows drops a dot or a space at the end, and
 # opens a device for a name like NUL.
 _NOT_ON_WINDOWS = re.compile(
@@ -30,10 +32,10 @@ def can_create(path: str) -> bool:
 
 @contextmanager
 def enter_target_folder(top: Path, folder: Path) -> Iterator[int | None]:
-    """Make ``folder``, at or below the user's own choice ``top``, and yield it for ``dir_fd``.
+    """Create ``folder``, and yield a descriptor of it for ``dir_fd``.
 
-    Raises BadInput, OSError. On Windows, it yields None, and only notices the links that are
-    already there.
+    ``folder`` is at or below ``top``, which the user has chosen. Raises BadInput, OSError. On
+    Windows, it yields None, and only notices the links that are already there.
     """
     top.mkdir(parents=True, exist_ok=True)
     if not HAS_DIR_FD:
@@ -42,30 +44,35 @@ def enter_target_folder(top: Path, folder: Path) -> Iterator[int | None]:
         folder.mkdir(parents=True, exist_ok=True)
         yield None
         return
-    current = os.open(top, _FOLDER)
+    current_fd = os.open(top, _FOLDER_FLAGS)
     try:
         path = top
         for name in folder.relative_to(top).parts:
             path /= name
-            child = _open_child(current, path)
-            os.close(current)
-            current = child
-        yield current
+            child_fd = _open_child(current_fd, path)
+            os.close(current_fd)
+            current_fd = child_fd
+        yield current_fd
     except OSError as error:
         error.filename = str(folder)  # with dir_fd, it has only the last name
         raise
     finally:
-        os.close(current)
+        os.close(current_fd)
 
 
-def _open_child(parent: int, path: Path) -> int:
+def _open_child(parent_fd: int, path: Path) -> int:
+    """Create and open the last folder of ``path``, and return its descriptor.
+
+    Follow a link there only if no other user could have planted it.
+    """
     with suppress(FileExistsError):
-        os.mkdir(path.name, dir_fd=parent)
-    info = os.fstat(parent)
-    others_can_write = info.st_uid not in (0, os.geteuid()) or info.st_mode & 0o022
-    flags = _FOLDER | os.O_NOFOLLOW if others_can_write else _FOLDER
+        os.mkdir(path.name, dir_fd=parent_fd)
+    info = os.fstat(parent_fd)
+    belongs_to_other_user = info.st_uid not in (0, os.geteuid())  # root is trusted
+    others_can_write = belongs_to_other_user or info.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    flags = _FOLDER_FLAGS | os.O_NOFOLLOW if others_can_write else _FOLDER_FLAGS
     try:
-        return os.open(path.name, flags, dir_fd=parent)
+        return os.open(path.name, flags, dir_fd=parent_fd)
     except OSError as error:
         if error.errno in (errno.ENOTDIR, errno.ELOOP):
             raise BadInput(

@@ -45,52 +45,54 @@ def send_upload(
     path = path.absolute()
     folder = path.parent if path.is_file() else path
     manifest = _build_manifest(path, folder, progress)
-    data = manifest.encode()
-    if len(data) > MAX_MANIFEST:
+    manifest_json = manifest.encode()
+    if len(manifest_json) > MAX_MANIFEST:
         raise BadInput(
             f"{path}: the list of its {len(manifest.files)} files exceeds {MAX_MANIFEST >> 20} "
             "MiB; pack them into archives"
         )
-    route = f"/uploads/{make_upload_id(path.resolve().name, data)}"
-    total = manifest.size
-    spans = dict(
+    route = f"/uploads/{make_upload_id(path.resolve().name, manifest_json)}"
+    total_bytes = manifest.size
+    spans_by_part = dict(
         zip(manifest.parts, split_into_parts(manifest.files, manifest.part_bytes), strict=True)
     )
-    done = 0
-    moved_at = None
+    done_bytes = 0
+    # This stays None until the server has answered once. Before that, an outage is an error at
+    # once.
+    last_progress_at = None
     while True:
         try:
             connection = server()
-            answer = connection.put(route, data)
-            moved_at = moved_at or time.monotonic()
-            progress(
-                "sending",
-                done := total
-                - sum(length for part in answer["missing"] for *_, length in spans[part]),
-                total,
+            answer = connection.put(route, manifest_json)
+            last_progress_at = last_progress_at or time.monotonic()
+            missing_bytes = sum(
+                length for part in answer["missing"] for *_, length in spans_by_part[part]
             )
+            done_bytes = total_bytes - missing_bytes
+            progress("sending", done_bytes, total_bytes)
             if not answer["missing"]:
                 return cast("Upload", answer["upload"])
             # After an error, ``map`` cancels the parts that have not begun.
             with ThreadPoolExecutor(SENDERS) as pool:
                 for size in pool.map(
-                    partial(_send_part, connection, route, folder, spans), answer["missing"]
+                    partial(_send_part, connection, route, folder, spans_by_part), answer["missing"]
                 ):
-                    done = done + size
-                    moved_at = time.monotonic()
-                    progress("sending", done, total)
+                    done_bytes += size
+                    last_progress_at = time.monotonic()
+                    progress("sending", done_bytes, total_bytes)
         except ServerDown as error:
-            if moved_at is None:
+            if last_progress_at is None:
                 raise
-            if time.monotonic() - moved_at > OUTAGE_S:
+            if time.monotonic() - last_progress_at > OUTAGE_S:
                 raise ServerDown(
                     f"{error.what}; upload the same folder again to continue", nothing_listens=False
                 ) from error
-            progress("waiting", done, total)
+            progress("waiting", done_bytes, total_bytes)
             time.sleep(error.after_s)
 
 
 def _build_manifest(path: Path, folder: Path, progress: ProgressCallback) -> UploadManifest:
+    """List the files at ``path``, and read them once to compute the checksum of each part."""
     files = (
         {name: info.st_size for name, info in walk_files(path, _refuse_link)}
         if path.exists()
@@ -104,7 +106,7 @@ def _build_manifest(path: Path, folder: Path, progress: ProgressCallback) -> Upl
     parts = []
     total = sum(files.values())
     for spans in split_into_parts(files, PART_BYTES):
-        parts.append(part_checksum(_read(folder, spans)))
+        parts.append(part_checksum(_read_spans(folder, spans)))
         progress("reading", min(total, len(parts) * PART_BYTES), total)
     return UploadManifest(files, PART_BYTES, parts)
 
@@ -117,18 +119,24 @@ def _refuse_link(link: str) -> None:
 
 
 def _send_part(
-    server: HttpTransport, route: str, folder: Path, spans: dict[str, list[FileSpan]], part: str
+    server: HttpTransport,
+    route: str,
+    folder: Path,
+    spans_by_part: dict[str, list[FileSpan]],
+    checksum: str,
 ) -> int:
-    data = _read(folder, spans[part])
-    if part_checksum(data) != part:
-        first = spans[part][0][0]
-        last = spans[part][-1][0]
+    """Send the part that has this checksum, and return its size in bytes."""
+    data = _read_spans(folder, spans_by_part[checksum])
+    if part_checksum(data) != checksum:
+        paths = [path for path, _, _ in spans_by_part[checksum]]
+        first = paths[0]
+        last = paths[-1]
         raise _changed_file_error(first if first == last else f"a file between {first} and {last}")
-    server.put(f"{route}/parts/{part}", data)
+    server.put(f"{route}/parts/{checksum}", data)
     return len(data)
 
 
-def _read(folder: Path, spans: list[FileSpan]) -> bytes:
+def _read_spans(folder: Path, spans: list[FileSpan]) -> bytes:
     pieces = []
     for path, offset, length in spans:
         with (folder / path).open("rb") as file:

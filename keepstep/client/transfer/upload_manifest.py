@@ -28,7 +28,7 @@ MAX_PATH = 4096  # characters; Linux allows as many bytes
 _STRING = r'"(?:[^"\\]++|\\.)*+"'
 _SIZE = r"[0-9]{1,19}"
 _BATCH = 1000  # entries that are parsed at a time
-_SHAPE = (
+_WRONG_SHAPE_MESSAGE = (
     "must be an object with files of whole sizes, parts with checksums of 32 hex digits, "
     f"and part_bytes from 1 to {PART_BYTES}"
 )
@@ -53,13 +53,14 @@ class UploadManifest:
 
         Raises ValueError. Only the server and the nodes parse, so this may need Python 3.11.
         """
-        found = cls(**_ManifestReader(data).read_fields())
-        if not (found.files and 0 < found.part_bytes <= PART_BYTES):
-            raise ValueError(_SHAPE)
-        if len(found.parts) != (count := -(-found.size // found.part_bytes)):
-            raise ValueError(f"has {len(found.parts)} parts, but its files fill {count}")
-        check_paths(found.files)
-        return found
+        manifest = cls(**_ManifestReader(data).read_fields())
+        if not (manifest.files and 0 < manifest.part_bytes <= PART_BYTES):
+            raise ValueError(_WRONG_SHAPE_MESSAGE)
+        count = (manifest.size + manifest.part_bytes - 1) // manifest.part_bytes  # rounded up
+        if len(manifest.parts) != count:
+            raise ValueError(f"has {len(manifest.parts)} parts, but its files fill {count}")
+        check_paths(manifest.files)
+        return manifest
 
     @property
     def size(self) -> int:
@@ -81,6 +82,7 @@ class _ManifestReader:
         self._offset = 0
 
     def read_fields(self) -> dict[str, Any]:
+        """Parse the whole text: one object with each of the three fields once, in any order."""
         readers = {
             "files": self._read_files,
             "part_bytes": lambda: int(self._expect(_SIZE)),
@@ -92,7 +94,7 @@ class _ManifestReader:
             name = json.loads(self._expect(_STRING))
             self._expect(":")
             if name not in readers:
-                raise ValueError(_SHAPE)
+                raise ValueError(_WRONG_SHAPE_MESSAGE)
             fields[name] = readers.pop(name)()
         self._expect(r"\}\s*+\Z")
         return fields
@@ -107,6 +109,10 @@ class _ManifestReader:
         return [part for batch in self._read_batches("[", f'"{CHECKSUM}"', "]") for part in batch]
 
     def _read_batches(self, opening: str, entry: str, closing: str) -> Iterator[Any]:
+        """Parse a JSON list or object, and yield it in pieces of about _BATCH entries.
+
+        ``opening`` and ``closing`` are its brackets. ``entry`` is a regex for one entry.
+        """
         self._expect(re.escape(opening))
         if self._accept(re.escape(closing)):
             return
@@ -118,16 +124,17 @@ class _ManifestReader:
         self._expect(re.escape(closing))
 
     def _accept(self, pattern: str) -> bytes | None:
-        found = re.compile(rf"\s*+({pattern})".encode()).match(self._data, self._offset)
-        if found is None:
+        """Consume and return the text that matches ``pattern`` next. Return None if none does."""
+        match = re.compile(rf"\s*+({pattern})".encode()).match(self._data, self._offset)
+        if match is None:
             return None
-        self._offset = found.end()
-        return found[1]
+        self._offset = match.end()
+        return match[1]
 
     def _expect(self, pattern: str) -> bytes:
         text = self._accept(pattern)
         if text is None:
-            raise ValueError(_SHAPE)
+            raise ValueError(_WRONG_SHAPE_MESSAGE)
         return text
 
 
@@ -155,8 +162,8 @@ def split_into_parts(files: dict[str, int], part_bytes: int) -> Iterator[list[Fi
         while offset < size:
             length = min(bytes_left, size - offset)
             spans.append((path, offset, length))
-            offset = offset + length
-            bytes_left = bytes_left - length
+            offset += length
+            bytes_left -= length
             if not bytes_left:
                 yield spans
                 spans = []
@@ -166,14 +173,12 @@ def split_into_parts(files: dict[str, int], part_bytes: int) -> Iterator[list[Fi
 
 
 def part_checksum(part: bytes) -> str:
-    # Users share equal parts, so none must be able to forge one.
+    # Users share equal parts, so the hash must be one that no user can forge.
     return hashlib.sha256(part).hexdigest()[:32]
 
 
 def make_upload_id(name: str, manifest: bytes) -> str:
-    """Return the id of an upload: the name of its folder for people, then a hash of its
-    manifest.
-    """
+    """Return an upload's id: a readable form of its folder's name, then its manifest's hash."""
     readable = re.sub(r"[^A-Za-z0-9_-]+", "-", name).lstrip("-_")[:40] or "data"
     return f"{readable}-{hashlib.sha256(manifest).hexdigest()[:16]}"
 

@@ -16,22 +16,18 @@ def describe_lost_work(
     steps: int, seconds: float | None, source: str, shares_machine: bool = False
 ) -> str:
     """Return `repeats 3 steps (about 6 s), and resumes from memory`."""
-    text = (
-        f"repeats {format_steps(steps, seconds) if steps else 'no finished step'}, "
-        f"and {SOURCES[source]}"
-    )
-    return (
-        f"{text}. More than half of its workers share one machine, and would fail together"
-        if shares_machine
-        else text
-    )
+    lost_steps = format_steps(steps, seconds) if steps else "no finished step"
+    text = f"repeats {lost_steps}, and {SOURCES[source]}"
+    if shares_machine:
+        text += ". More than half of its workers share one machine, and would fail together"
+    return text
 
 
 def format_steps(steps: int, seconds: float | None) -> str:
-    return (
-        f"{steps:,} "
-        f"step{'s' * (steps != 1)}{f' ({_format_rough_duration(seconds)})' if seconds else ''}"
-    )
+    """Return `3 steps (about 6 s)`, or `3 steps` without a duration."""
+    noun = "step" if steps == 1 else "steps"
+    duration = f" ({_format_rough_duration(seconds)})" if seconds else ""
+    return f"{steps:,} {noun}{duration}"
 
 
 def _format_rough_duration(seconds: float) -> str:

@@ -24,7 +24,7 @@ BUCKETS = {
     "spare": "spare nodes",
     "idle_gpus": "holding idle GPUs",
 }
-# The others have a cost, but no seconds.
+# The buckets that count seconds. The other two have only a cost.
 TIMED = tuple(name for name in BUCKETS if name not in ("spare", "idle_gpus"))
 FAILURES = ("recovery", "repeated_steps")
 OVERHEAD = tuple(name for name in BUCKETS if name not in ("productive", "unmeasured", *FAILURES))
@@ -33,9 +33,9 @@ BucketAmounts = Mapping[Any, float]  # by bucket
 
 @dataclass(frozen=True)
 class ShareBasis:
-    """The whole of which goodput and every other percentage of a ledger is a part.
+    """The total that goodput and all other percentages of a job's ledger refer to.
 
-    ``name``: cost, GPU hours or CPU hours.
+    ``name`` is "cost", "GPU hours" or "CPU hours". ``amounts`` has that measure for each bucket.
     """
 
     name: str

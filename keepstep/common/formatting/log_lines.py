@@ -6,9 +6,15 @@ NO_TIME = "-"
 
 
 def label_line(text: str, rank: int | None, time: str | None) -> str:
-    """Prefix a line with the labels that are not None, and then complete its newline.
+    """Prefix a line with its time and rank, unless they are None.
 
-    A progress bar keeps its final carriage return.
+    A labeled line gets a newline if it lacks one. A progress bar keeps its final carriage return.
     """
-    label = ("" if time is None else f"{time} ") + ("" if rank is None else f"[rank {rank}] ")
-    return label + text + ("\n" if label and not text.endswith(("\r", "\n")) else "")
+    label = ""
+    if time is not None:
+        label += f"{time} "
+    if rank is not None:
+        label += f"[rank {rank}] "
+    if label and not text.endswith(("\r", "\n")):
+        text += "\n"
+    return label + text

@@ -20,6 +20,7 @@ def format_duration(seconds: float | None) -> str:
         return ""
     if seconds < 1e-6:
         return "0 s"
+    # The next two limits are where three digits would round up to 1000 ms and to 60 s.
     if seconds < 0.9995:
         return f"{seconds * 1000:.3g} ms"
     if seconds < 59.95:
@@ -36,8 +37,9 @@ def format_duration(seconds: float | None) -> str:
 
 
 def format_amount(amount: float) -> str:
-    """Return money or GPU hours with two decimals, or with up to six so that a small amount keeps
-    two digits.
+    """Return money or GPU hours with two decimals.
+
+    An amount below 0.1 gets up to six, so that it keeps two significant digits.
     """
     decimals = min(6, 1 - math.floor(math.log10(amount))) if 0 < amount < 0.1 else 2
     return f"{amount:,.{decimals}f}"
@@ -101,6 +103,11 @@ def format_names(names: Sequence[str], limit: int = 3) -> str:
     return f"{listed} and {len(names) - limit} more" if len(names) > limit else listed
 
 
-def _join_units(count: int, per_large: int, large: str, small: str) -> str:
-    whole, rest = divmod(count, per_large)
-    return f"{whole:,} {large} {rest} {small}" if rest else f"{whole:,} {large}"
+def _join_units(count: int, small_per_large: int, large_unit: str, small_unit: str) -> str:
+    """Return a count of small units in two units: 105 seconds become "1 min 45 s"."""
+    large_count, small_count = divmod(count, small_per_large)
+    return (
+        f"{large_count:,} {large_unit} {small_count} {small_unit}"
+        if small_count
+        else f"{large_count:,} {large_unit}"
+    )

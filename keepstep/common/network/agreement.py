@@ -54,22 +54,23 @@ class RankAgreement:
     def __init__(
         self, store: KeyValueStore | None, rank: int, world_size: int, secret: str = ""
     ) -> None:
-        # None after it failed.
+        # This becomes None once a call to the store has failed.
         self._store: KeyValueStore | None = (
             store if store is not None and world_size > 1 else LocalStore()
         )
         self._secret = secret.encode()
-        self._decides = rank == 0 or store is None
-        self._alone = world_size == 1 or store is None
-        self.common = world_size == 1 or store is not None  # all ranks follow one decision
+        self._is_decider = rank == 0 or store is None
+        self._decides_for_itself_only = world_size == 1 or store is None
+        self.common = world_size == 1 or store is not None  # whether all ranks follow one decision
         self.stop_at: int | None = None
 
     def post_interval(self, step: int, every: int) -> None:
         """Publish the interval decided at ``step``. It applies from ``step + LAG_STEPS``."""
-        if self._decides:
+        if self._is_decider:
             self._publish(f"keepstep/every/{step}", every)
 
     def interval(self, decided_at: int) -> int | None:
+        """Return the snapshot interval that was decided at that step, or None if none has come."""
         return self._read(f"keepstep/every/{decided_at}")
 
     def agree_on_stop(self, step: int, step_seconds: float) -> None:
@@ -77,15 +78,16 @@ class RankAgreement:
 
         Call it after each step once a stop was requested.
         """
-        if self.stop_at is None:
-            if self._decides:
-                margin = (
-                    0
-                    if self._alone
-                    else max(LAG_STEPS, math.ceil(SIGNAL_SPREAD_S / max(step_seconds, 1e-3)))
-                )
-                self._publish("keepstep/stop", step + margin)
-            self.stop_at = self._read("keepstep/stop")
+        if self.stop_at is not None:
+            return
+        if self._is_decider:
+            margin_steps = 0
+            if not self._decides_for_itself_only:
+                # Leave time for the stop signal, and for this decision, to reach all ranks.
+                signal_spread_steps = math.ceil(SIGNAL_SPREAD_S / max(step_seconds, 1e-3))
+                margin_steps = max(LAG_STEPS, signal_spread_steps)
+            self._publish("keepstep/stop", step + margin_steps)
+        self.stop_at = self._read("keepstep/stop")
 
     def post_abandonment(self, stage: int, step: int, snapshot: int) -> None:
         """Tell the other ranks that this one takes no snapshots from ``step`` on.
@@ -96,30 +98,27 @@ class RankAgreement:
         self._publish(f"keepstep/abandoned/{stage}", step)
 
     def abandonment(self, stage: int) -> tuple[int, int] | None:
-        """Return (step, snapshot) if any rank has abandoned this stage."""
+        """Return the (step, snapshot) that any rank has passed to ``post_abandonment``, or None."""
         step = self._read(f"keepstep/abandoned/{stage}")
-        return (
-            None
-            if step is None
-            else (step, self._read(f"keepstep/abandoned/{stage}/snapshot") or 0)
-        )
+        if step is None:
+            return None
+        return step, self._read(f"keepstep/abandoned/{stage}/snapshot") or 0
 
     def _publish(self, key: str, number: int) -> None:
-        self._call(lambda store: store.set(key, self._signed(key, number)))
+        self._call_store(lambda store: store.set(key, self._sign(key, number)))
 
     def _read(self, key: str) -> int | None:
-        # Unlike `get`, it never blocks.
-        found = self._call(lambda store: store.compare_set(key, MISSING, MISSING)) or b""
-        number = found.partition(b" ")[0]
-        if not (number.isdigit() and len(number) < 20):
+        """Return the number under ``key``, or None if it is missing or wrongly signed."""
+        # Unlike `get`, `compare_set` never blocks.
+        value = self._call_store(lambda store: store.compare_set(key, MISSING, MISSING)) or b""
+        digits, _, _ = value.partition(b" ")
+        if not (digits.isdigit() and len(digits) < 20):
             return None
-        return (
-            int(number)
-            if hmac.compare_digest(found, self._signed(key, int(number)).encode())
-            else None
-        )
+        number = int(digits)
+        is_authentic = hmac.compare_digest(value, self._sign(key, number).encode())
+        return number if is_authentic else None
 
-    def _call(self, operation: Callable[[KeyValueStore], Any]) -> Any:
+    def _call_store(self, operation: Callable[[KeyValueStore], Any]) -> Any:
         """Return the answer of the store, or None if the store is gone.
 
         The ranks then keep their interval.
@@ -130,8 +129,7 @@ class RankAgreement:
             self._store = None
             return None
 
-    def _signed(self, key: str, number: int) -> str:
-        return (
-            f"{number} "
-            f"{blake2b(f'{key} {number}'.encode(), key=self._secret, digest_size=16).hexdigest()}"
-        )
+    def _sign(self, key: str, number: int) -> str:
+        """Return "NUMBER SIGNATURE", the value to store under ``key``."""
+        signature = blake2b(f"{key} {number}".encode(), key=self._secret, digest_size=16)
+        return f"{number} {signature.hexdigest()}"

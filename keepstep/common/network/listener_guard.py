@@ -31,9 +31,9 @@ def listen_only_at(address: str) -> None:
     """
     host, _, port = address.rpartition(":")
     try:
-        for one in iter_own_sockets():
-            if is_listening(one) and one.getsockname()[1] == int(port):
-                _restrict(one, host.strip("[]"))
+        for sock in iter_own_sockets():
+            if is_listening(sock) and sock.getsockname()[1] == int(port):  # (host, port, ...)
+                _restrict(sock, host.strip("[]"))
     except (OSError, ValueError) as error:
         print(
             f"keepstep: port {port} has no login and stays open to all networks ({error}). "
@@ -43,10 +43,12 @@ def listen_only_at(address: str) -> None:
 
 
 def _restrict(listener: socket.socket, host: str) -> None:
+    """Make a socket drop all packets that are not addressed to ``host`` or to loopback."""
     if host == "localhost" or ip_address(host).is_loopback:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
         return
-    # A tie to the address's interface would also lock out the framework's own calls to localhost.
+    # Use a packet filter. Binding to the address's interface would also lock out the framework's
+    # own calls to localhost.
     program = [
         *_accept_destination(host),
         *_accept_destination("127.0.0.1"),
@@ -67,10 +69,12 @@ def _accept_destination(host: str) -> list[bytes]:
     Any other packet goes on to the instruction after them.
     """
     address = ip_address(host)
+    # Build it from the end, so that each check knows how many instructions to skip on a mismatch.
     program = [_encode(_RETURN, _ACCEPT)]
     for index, (word,) in enumerate(struct.iter_unpack("!I", address.packed)):
         load = _encode(_LOAD_WORD, _IP_HEADER + _DESTINATION_OFFSET[address.version] + 4 * index)
         program = [load, _encode(_JUMP_IF_EQUAL, word, else_skip=len(program)), *program]
+    # The IP version is in the top 4 bits of the header's first word.
     load_version = [_encode(_LOAD_WORD, _IP_HEADER), _encode(_SHIFT_RIGHT, 28)]
     return [
         *load_version,
@@ -80,4 +84,8 @@ def _accept_destination(host: str) -> list[bytes]:
 
 
 def _encode(operation: int, operand: int, else_skip: int = 0) -> bytes:
+    """Return one BPF instruction (``struct sock_filter``).
+
+    A jump continues with the next instruction if it matches, and else skips ``else_skip`` of them.
+    """
     return struct.pack("HBBI", operation, 0, else_skip, operand)

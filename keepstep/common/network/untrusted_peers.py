@@ -45,30 +45,32 @@ def set_trusted_peers(shm: Path, hosts: Iterable[str], networks: str) -> None:
 
 
 def describe_untrusted_peer(shm: Path, local: TcpEndpoint, remote: TcpEndpoint) -> str | None:
-    """Describe who has connected from ``remote`` to our ``local``.
+    """Describe who has connected from ``remote`` to our endpoint ``local``.
 
-    None: the job itself. Empty: unknown, because the caller has hung up.
+    Return None if the peer is trusted. Return "" if it is not, but has hung up and can no longer be
+    identified.
     """
-    theirs = find_socket(remote, local)
-    if theirs is not None and theirs.user in (os.geteuid(), 0):  # root needs no port
+    remote_address, _ = remote
+    peer_socket = find_socket(remote, local)  # found only if the peer is on this machine
+    if peer_socket is not None and peer_socket.user in (os.geteuid(), 0):  # root can do anything
         return None
     # The kernel does not find a socket that is bound to a device, so the address counts too.
-    if _is_trusted(shm, remote[0], is_local=theirs is not None or is_own_address(remote[0])):
+    is_local = peer_socket is not None or is_own_address(remote_address)
+    if _is_trusted(shm, remote_address, is_local=is_local):
         return None
-    if theirs is not None:
-        return "" if theirs.user is None else f"user {theirs.user} of this machine"
-    ours = find_socket(local, remote)
-    return (
-        f"the address {remote[0]}, which is not a node of the job,"
-        if ours is not None and ours.state == ESTABLISHED
-        else ""
-    )
+    if peer_socket is not None:
+        return "" if peer_socket.user is None else f"user {peer_socket.user} of this machine"
+    our_socket = find_socket(local, remote)
+    if our_socket is not None and our_socket.state == ESTABLISHED:
+        return f"the address {remote_address}, which is not a node of the job,"
+    return ""
 
 
 def _is_trusted(shm: Path, address: IpAddress, is_local: bool) -> bool:
-    """A whole network admits no user of this machine.
+    """Return whether the agent's list of hosts and networks admits ``address``.
 
-    Only an entry for this very address does, as a local proxy needs.
+    A whole network never admits a peer on this machine (``is_local``), who may be any user. Only an
+    entry for this very address does, which a local proxy needs.
     """
     try:
         with open(NodeFiles(shm).trusted(), opener=open_owned_file) as file:
@@ -87,79 +89,83 @@ def _is_trusted(shm: Path, address: IpAddress, is_local: bool) -> bool:
 
 
 def report_untrusted_peer(shm: Path, rank: int, who: str, port: str, outcome: str) -> None:
-    """Leave a note about a result of ``describe_untrusted_peer``, once for each untrusted peer and
-    ``port``, which is its name for people.
+    """Leave a note for the job's events that an untrusted peer has connected.
+
+    ``who`` comes from ``describe_untrusted_peer``. ``port`` names the port for people. Each pair of
+    them is reported once.
     """
-    if (
-        who
-        and len(list(shm.glob(NodeFiles(shm).note(EventReason.STRANGER_CONNECTED, "*").name)))
-        < MAX_NOTES
-    ):
-        advice = (
-            "Find out who that is. If the job's own traffic passes a proxy or NAT, "
-            f"add its address to {TRUSTED_NETWORKS} on the nodes"
-        )
-        leave_note(
-            shm,
-            rank,
-            EventReason.STRANGER_CONNECTED,
-            f"{who} {port}",
-            f"{who} connected to {port}. {outcome}. {advice}",
-        )
+    if not who:
+        return
+    note_pattern = NodeFiles(shm).note(EventReason.STRANGER_CONNECTED, "*").name
+    if len(list(shm.glob(note_pattern))) >= MAX_NOTES:
+        return
+    advice = (
+        "Find out who that is. If the job's own traffic passes a proxy or NAT, "
+        f"add its address to {TRUSTED_NETWORKS} on the nodes"
+    )
+    leave_note(
+        shm,
+        rank,
+        EventReason.STRANGER_CONNECTED,
+        f"{who} {port}",
+        f"{who} connected to {port}. {outcome}. {advice}",
+    )
 
 
 @contextlib.contextmanager
 def cut_untrusted_peers(port: str) -> Iterator[None]:
-    """Let a library open ports and meet the other ranks there, then cut all connections that
-    untrusted peers have made to these ports.
+    """After the block, cut the connections of untrusted peers to the ports that it has opened.
 
-    If one has taken the place of a rank, the first collective fails, and the job restarts. Does
-    nothing outside of a job.
+    Wrap the code in which a library opens ports and meets the other ranks. ``port`` names them for
+    people. If an untrusted peer has taken the place of a rank, the first collective fails, and the
+    job restarts. Does nothing outside of a job.
     """
     shm = os.environ.get("KEEPSTEP_SHM")
     if not shm:
         yield
         return
-    before = {one.getsockname()[1] for one in iter_own_sockets() if is_listening(one)}
+    # A socket address is (host, port, ...).
+    ports_before = {sock.getsockname()[1] for sock in iter_own_sockets() if is_listening(sock)}
     yield
-    found = [(one.getsockname(), _peer(one), is_listening(one)) for one in iter_own_sockets()]
-    opened = {local[1] for local, _, listens in found if listens} - before
-    for local, remote, _ in found:
-        if (
-            remote
-            and local[1] in opened
-            and (who := describe_untrusted_peer(Path(shm), to_endpoint(local), to_endpoint(remote)))
-            is not None
-        ):
-            _cut(local, remote)
+    sockets = [
+        (sock.getsockname(), _peer_address(sock), is_listening(sock)) for sock in iter_own_sockets()
+    ]
+    new_ports = {local[1] for local, _, listens in sockets if listens} - ports_before
+    for local, remote, _ in sockets:
+        if not remote or local[1] not in new_ports:
+            continue
+        who = describe_untrusted_peer(Path(shm), to_endpoint(local), to_endpoint(remote))
+        if who is not None:
+            _cut_connection(local, remote)
+            rank = int(os.environ.get("KEEPSTEP_RANK", "0"))
             outcome = "KeepStep cut the connection before the rank sent any state"
-            report_untrusted_peer(
-                Path(shm), int(os.environ.get("KEEPSTEP_RANK", "0")), who, port, outcome
-            )
+            report_untrusted_peer(Path(shm), rank, who, port, outcome)
 
 
-def _peer(one: socket.socket) -> object:
+def _peer_address(sock: socket.socket) -> object:
     with contextlib.suppress(OSError):
-        return one.getpeername()
+        return sock.getpeername()
     return None
 
 
-def _cut(local: object, remote: object) -> None:
-    for one in iter_own_sockets():
-        if (one.getsockname(), _peer(one)) == (local, remote):
+def _cut_connection(local: object, remote: object) -> None:
+    for sock in iter_own_sockets():
+        if (sock.getsockname(), _peer_address(sock)) == (local, remote):
             with contextlib.suppress(OSError):  # the untrusted peer has just reset it
-                one.shutdown(socket.SHUT_RDWR)
+                sock.shutdown(socket.SHUT_RDWR)
 
 
 def report_untrusted_peers_at(shm: Path, ranks_by_port: dict[int, int]) -> None:
     """Report untrusted peers that are connected to these ports of other processes now."""
-    for one in iter_tcp_sockets():
-        rank = (
-            ranks_by_port.get(one.local[1])
-            if (one.state, one.user) == (ESTABLISHED, os.geteuid())
-            else None
-        )
-        if rank is not None and (who := describe_untrusted_peer(shm, one.local, one.remote)):
+    for connection in iter_tcp_sockets():
+        if connection.state != ESTABLISHED or connection.user != os.geteuid():
+            continue
+        _, local_port = connection.local
+        rank = ranks_by_port.get(local_port)
+        if rank is None:
+            continue
+        who = describe_untrusted_peer(shm, connection.local, connection.remote)
+        if who:
             outcome = (
                 "KeepStep cannot close that port, so the stranger may have read or changed the "
                 "job's state"

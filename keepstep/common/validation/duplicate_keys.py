@@ -1,5 +1,6 @@
-"""Finds names that occur twice in a mapping, of which readers of JSON and YAML take the first, the
-last or both.
+"""Finds keys that occur twice in a mapping.
+
+Readers of JSON and YAML disagree about these: they take the first value, the last, or both.
 """
 
 from __future__ import annotations
@@ -13,25 +14,28 @@ LONGEST_PATH = 300  # characters; a path is copied for each entry below it
 
 
 class KeyValuePairs(list[tuple[Any, Any]]):
-    """A mapping as it was written."""
+    """A mapping as it was written, with all its duplicate keys."""
 
 
 def find_duplicate_keys(value: Any, path: str = "") -> Iterator[str]:
-    """Yield dotted names. What lies below one that occurs twice is left out.
+    """Yield the dotted paths of duplicate keys, without looking below them.
 
-    Under `secrets`, a value may stand in the place of a name: validate first, or do not show it."""
+    Under `secrets`, a secret value may stand in the place of a key. So validate first, or do not
+    show the key.
+    """
     if isinstance(value, KeyValuePairs):
         counts = Counter(name for name, _ in value)
         yield from (_extend_path(path, name) for name, count in counts.items() if count > 1)
-        inner: Iterable[tuple[Any, Any]] = [
+        children: Iterable[tuple[Any, Any]] = [
             (name, item) for name, item in value if counts[name] == 1
         ]
     else:
-        inner = enumerate(value) if isinstance(value, list) else ()
-    for name, item in inner:
+        children = enumerate(value) if isinstance(value, list) else ()
+    for name, item in children:
         yield from find_duplicate_keys(item, f"{_extend_path(path, name)}.")
 
 
 def _extend_path(path: str, name: object) -> str:
+    """Return ``path + name``, cut off with "..." after LONGEST_PATH characters."""
     extended = path + str(name)[: LONGEST_PATH + 1]
     return extended if len(extended) <= LONGEST_PATH else f"{extended[:LONGEST_PATH]}..."

@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from functools import partial
 from graphlib import CycleError, TopologicalSorter
 
-# Characters in all values; a few that repeat each other could fill any memory.
+# Expansion adds at most so many characters. A few values that repeat each other could otherwise
+# fill any memory.
 MAX_INSERTED = 128 << 10
 _NAME = r"[A-Za-z_][A-Za-z0-9_]*"
 _WORD = rf"(?:\$\{{{_NAME}\}}|[^{{}}])*"
@@ -46,42 +47,51 @@ class VariableExpansion:
         for name in _sort_by_use(of_job):
             self.values[name] = self._expand(name, of_job[name])
 
-    def _expand(self, owner: str, text: str) -> str:
-        return _REFERENCE.sub(partial(self._substitute, owner), text)
+    def _expand(self, being_expanded: str, text: str) -> str:
+        return _REFERENCE.sub(partial(self._substitute, being_expanded), text)
 
-    def _substitute(self, owner: str, found: re.Match[str]) -> str:
-        name = found["bare"] or found["braced"]
-        if name is None:
+    def _substitute(self, being_expanded: str, reference: re.Match[str]) -> str:
+        """Return the text for one reference in the value of the variable ``being_expanded``.
+
+        As in a shell, ``${NAME:-word}`` gives the word if NAME is unset or empty, and
+        ``${NAME:+word}`` gives it otherwise.
+        """
+        name = reference["bare"] or reference["braced"]
+        if name is None:  # the reference is $$
             return "$"
         value = self.values.get(name, self._base.get(name))
-        if found["operator"] == (":+" if value else ":-"):
-            return self._expand(owner, found["word"])
+        if reference["operator"] == (":+" if value else ":-"):
+            return self._expand(being_expanded, reference["word"])
         if value is None:
-            if name != owner and not found["operator"]:  # `src:$PYTHONPATH` is right in any case
-                self.problems[owner] = _UNSET.format(owner)
+            # A variable may extend itself even if it is unset, as in PYTHONPATH=src:$PYTHONPATH.
+            if name != being_expanded and not reference["operator"]:
+                self.problems[being_expanded] = _UNSET.format(being_expanded)
             return ""
         if len(value) > self._bytes_left:
-            self.problems[owner] = _TOO_LONG.format(owner)
-            return found[0]
+            self.problems[being_expanded] = _TOO_LONG.format(being_expanded)
+            return reference[0]
         self._bytes_left -= len(value)
         return value
 
 
-def _sort_by_use(of_job: Mapping[str, str]) -> list[str]:
-    """Put each variable after those that it uses, because a sweep or ``--set`` adds its own at the
-    end.
+def _sort_by_use(variables: Mapping[str, str]) -> list[str]:
+    """Return the names of the variables, each after those that its value refers to.
 
-    A cycle keeps the given order.
+    The given order is not enough, because a sweep or ``--set`` adds its variables at the end. If
+    the references form a cycle, keep the given order.
     """
-    uses = {name: (_find_names(text) & of_job.keys()) - {name} for name, text in of_job.items()}
+    uses = {
+        name: (_find_names(text) & variables.keys()) - {name} for name, text in variables.items()
+    }
     try:
         return list(TopologicalSorter(uses).static_order())
     except CycleError:
-        return list(of_job)
+        return list(variables)
 
 
 def _find_names(text: str) -> set[str]:
+    """Return the variables that ``text`` refers to, also inside ``${NAME:-word}``."""
     names: set[str] = set()
-    for found in _REFERENCE.finditer(text):
-        names |= {found["bare"] or found["braced"], *_find_names(found["word"] or "")}
+    for reference in _REFERENCE.finditer(text):
+        names |= {reference["bare"] or reference["braced"], *_find_names(reference["word"] or "")}
     return names

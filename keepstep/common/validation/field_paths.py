@@ -18,7 +18,7 @@ def split_field_name(name: str) -> tuple[str, ...]:
     The last one may contain dots, as the names of labels do.
     """
     section = name.partition(".")[0]
-    return tuple(name.split(".", 1 if section in ENTRIES else 2))
+    return tuple(name.split(".", maxsplit=1 if section in ENTRIES else 2))
 
 
 def lacks_goal(changed: Collection[str]) -> bool:

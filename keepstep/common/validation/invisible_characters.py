@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import unicodedata
 
-# controls; direction marks and zero-width characters; line and paragraph separators.
+# Unicode categories: controls, direction marks and zero-width characters, and the separators of
+# lines and paragraphs.
 HIDDEN = frozenset({"Cc", "Cf", "Zl", "Zp"})
 
 

@@ -21,4 +21,5 @@ _ENTRY = re.compile(
 
 def has_more_entries(data: bytes | bytearray, limit: int) -> bool:
     """Return whether all lists and mappings together have more than ``limit`` entries."""
-    return next(islice(_ENTRY.finditer(data), limit, None), None) is not None
+    entries_over_limit = islice(_ENTRY.finditer(data), limit, None)
+    return next(entries_over_limit, None) is not None

@@ -38,73 +38,77 @@ class SecretMask:
         self.add(values, doubtful)
 
     def add(self, values: Iterable[str], doubtful: Iterable[str] = ()) -> None:
-        spelled = {s for value in values for s in _spellings(value) if len(s) >= MIN_BYTES}
-        spelled |= {s for value in doubtful for s in _spellings(value) if len(s) >= LONG_BYTES}
-        self._secrets = sorted(spelled.union(self._secrets), key=lambda s: (-len(s), s))
+        spellings = {s for value in values for s in _spellings(value) if len(s) >= MIN_BYTES}
+        spellings |= {s for value in doubtful for s in _spellings(value) if len(s) >= LONG_BYTES}
+        # Longest first, so that a secret that contains another one is masked as a whole.
+        self._secrets = sorted(spellings.union(self._secrets), key=lambda s: (-len(s), s))
 
     def __bool__(self) -> bool:
         return bool(self._secrets)
 
     def _pattern(self, data: bytes) -> re.Pattern[bytes] | None:
-        """Return a pattern of the values in ``data``, longest first.
+        """Return a pattern of the secrets that occur in ``data``, longest first, or None.
 
-        Searching for each value is much faster than one pattern of all.
+        Searching for each secret is much faster than one pattern of all.
         """
         found = [secret for secret in self._secrets if secret in data]
         return re.compile(b"|".join(map(re.escape, found))) if found else None
 
     def data(self, data: bytes) -> bytes:
+        """Return ``data`` with each secret replaced by stars."""
         pattern = self._pattern(data)
         return data if pattern is None else pattern.sub(STARS, data)
 
     def text(self, text: str) -> str:
         """Mask text, and keep lone surrogates as they are."""
-        return (
-            text
-            if not self._secrets
-            else self.data(text.encode("utf-8", "surrogatepass")).decode("utf-8", "surrogatepass")
-        )
+        if not self._secrets:
+            return text
+        return self.data(text.encode("utf-8", "surrogatepass")).decode("utf-8", "surrogatepass")
 
     def message(self, message: T) -> T:
         """Mask every string in a message dataclass, except those declared as Identifier."""
-        masked: T = message if not self._secrets else self._masked(message, type(message))
+        masked: T = message if not self._secrets else self._mask_value(message, type(message))
         return masked
 
-    def _masked(self, item: Any, declared: Any) -> Any:
-        """``declared`` is the annotated type, because at runtime an Identifier is a plain
-        string.
+    def _mask_value(self, item: Any, declared: Any) -> Any:
+        """Return a copy of ``item`` with all strings inside it masked.
+
+        ``declared`` is its annotated type. Only that tells an Identifier, which stays as it is,
+        from another string.
         """
-        inner = get_args(declared)
-        if NoneType in inner:
-            return item if item is None else self._masked(item, inner[0])
+        type_arguments = get_args(declared)
+        if NoneType in type_arguments:  # it is declared as `X | None`
+            return item if item is None else self._mask_value(item, type_arguments[0])
         if type(item) is str:  # not an enum, which holds no user text
             return item if declared == Identifier else self.text(item)
         if is_dataclass(item) and not isinstance(item, type):
-            return replace(
-                item,
-                **{
-                    name: self._masked(getattr(item, name), kind)
-                    for name, kind in _declared_types(type(item)).items()
-                },
-            )
+            masked_fields = {
+                name: self._mask_value(getattr(item, name), field_type)
+                for name, field_type in _declared_types(type(item)).items()
+            }
+            return replace(item, **masked_fields)
         if isinstance(item, dict):
             return {
-                self._masked(key, inner[0]): self._masked(value, inner[1])
+                self._mask_value(key, type_arguments[0]): self._mask_value(value, type_arguments[1])
                 for key, value in item.items()
             }
         if isinstance(item, tuple):
-            kinds = repeat(inner[0]) if inner[-1] is Ellipsis else inner
-            return tuple(map(self._masked, item, kinds))
+            is_variable_length = type_arguments[-1] is Ellipsis  # `tuple[X, ...]`
+            item_types = repeat(type_arguments[0]) if is_variable_length else type_arguments
+            return tuple(map(self._mask_value, item, item_types))
         return item
 
     def safe(self, data: bytes) -> int:
         """Return how many bytes can be masked now. The rest may be the start of a secret."""
-        end = len(data) - max((_partial_match(data, secret) for secret in self._secrets), default=0)
+        end = len(data) - max(
+            (_partial_match_length(data, secret) for secret in self._secrets), default=0
+        )
+        # Never cut through a complete secret: move the end behind it.
         pattern = self._pattern(data) if end < len(data) else None
         if pattern is not None:
-            for found in pattern.finditer(data):
-                if found.start() < end < found.end():
-                    return found.end()
+            for match in pattern.finditer(data):
+                if match.start() < end < match.end():
+                    return match.end()
         return end
 
 
@@ -113,25 +117,26 @@ class StreamMasker:
 
     def __init__(self, mask: SecretMask) -> None:
         self._mask = mask
-        self._held = b""
+        self._held_back = b""
 
     def feed(self, data: bytes) -> bytes:
         """Return the masked bytes that are complete, and hold back the rest."""
         if not self._mask:
             return data
-        seen = self._held + data
-        end = self._mask.safe(seen)
-        self._held = seen[end:]
-        return self._mask.data(seen[:end])
+        pending = self._held_back + data
+        end = self._mask.safe(pending)
+        self._held_back = pending[end:]
+        return self._mask.data(pending[:end])
 
     @property
     def rest(self) -> bytes:
         """The bytes held back, in a form that can be shown: the start of a secret is masked too."""
-        return STARS if len(self._held) >= MIN_BYTES else self._held
+        return STARS if len(self._held_back) >= MIN_BYTES else self._held_back
 
     def end(self) -> bytes:
+        """End the stream, and return the bytes that were held back, masked if need be."""
         rest = self.rest
-        self._held = b""
+        self._held_back = b""
         return rest
 
 
@@ -141,26 +146,30 @@ class EchoStreamMasker(StreamMasker):
     It holds back the start of a secret only from MIN_BYTES on.
     """
 
-    _shown = b""  # of the bytes that are held back
+    _shown_early = b""  # the start of the held-back bytes, as far as the user has seen it
 
     def feed(self, data: bytes) -> bytes:
-        done = super().feed(data)
-        early = (
-            self._held
-            if len(self._held) < MIN_BYTES
-            else self._shown[len(done) :]
-            if self._shown.startswith(done)
-            else b""
-        )
-        return self._new(done + early, early)
+        """Return the bytes to show now. A short start of a secret is shown before it is decided."""
+        released = super().feed(data)
+        if len(self._held_back) < MIN_BYTES:
+            shown_early = self._held_back
+        elif self._shown_early.startswith(released):
+            shown_early = self._shown_early[len(released) :]  # it is on the screen already
+        else:
+            shown_early = b""
+        return self._skip_already_shown(released + shown_early, shown_early)
 
     def end(self) -> bytes:
-        return self._new(super().end(), b"")
+        return self._skip_already_shown(super().end(), b"")
 
-    def _new(self, text: bytes, early: bytes) -> bytes:
-        # (these are not paths).
-        known, self._shown = len(commonprefix([self._shown, text])), early  # noqa: RUF071
-        return text[known:]
+    def _skip_already_shown(self, text: bytes, shown_early: bytes) -> bytes:
+        """Return ``text`` without the start that the last call has shown early.
+
+        ``shown_early`` is the end of ``text`` that is still held back, and so will come again.
+        """
+        already_shown = commonprefix([self._shown_early, text])  # noqa: RUF071 - these are not paths
+        self._shown_early = shown_early
+        return text[len(already_shown) :]
 
 
 @cache
@@ -168,7 +177,7 @@ def _declared_types(kind: type) -> dict[str, Any]:
     return get_type_hints(kind, include_extras=True)
 
 
-def _parts(value: str) -> Iterable[str]:
+def _secret_parts(value: str) -> Iterable[str]:
     """Yield each line, and the password of a URL, because database drivers print it alone."""
     for line in value.splitlines():
         yield line.strip()
@@ -181,7 +190,8 @@ def _parts(value: str) -> Iterable[str]:
 
 
 def _spellings(value: str) -> Iterable[bytes]:
-    for text in {value, *_parts(value)}:
+    """Yield the forms in which a secret may be printed: plain, escaped, URL-encoded, in base64."""
+    for text in {value, *_secret_parts(value)}:
         if len(text.encode()) < MIN_BYTES:
             continue
         yield text.encode()
@@ -194,13 +204,11 @@ def _spellings(value: str) -> Iterable[bytes]:
         yield base64.b64encode(text.encode()).rstrip(b"=")
 
 
-def _partial_match(data: bytes, secret: bytes) -> int:
-    """Return the length of the longest end of ``data`` that is the start, but not all, of
-    ``secret``.
-    """
-    at = max(0, len(data) - len(secret) + 1)
-    while (at := data.find(secret[0], at)) >= 0:
-        if secret.startswith(data[at:]):
-            return len(data) - at
-        at += 1
+def _partial_match_length(data: bytes, secret: bytes) -> int:
+    """Return how many bytes at the end of ``data`` are the start, but not all, of ``secret``."""
+    position = max(0, len(data) - len(secret) + 1)
+    while (position := data.find(secret[0], position)) >= 0:
+        if secret.startswith(data[position:]):
+            return len(data) - position
+        position += 1
     return 0

@@ -108,32 +108,34 @@ class RestoreAllowlist:
         self._held_callables.add(value)
 
     def may_build(self, kind: Any) -> bool:
-        """Whether a restore may create an object of this class, without its constructor, and fill
-        it.
+        """Return whether a restore may create and fill an object of this class.
+
+        The restore does not call its constructor.
         """
+        # A finalizer would run with fields that the checkpoint has chosen.
         if not isinstance(kind, type) or hasattr(kind, "__del__"):
             return False
-        if (
+        is_harmless = (
             kind in _DATA_TYPES
             or is_listed(kind, _TORCH_TYPES)
             or kind.__module__.startswith(("torch.nn.modules.", "torch.return_types"))
-        ):
+        )
+        if is_harmless or kind in self._held_types:
             return True
-        if kind in self._held_types or (
-            kind in self._used and (user_files(kind) or not is_tool_type(kind))
-        ):
+        # A class that the script only names must be its own, or not a tool such as a logger.
+        if kind in self._used_by_script and (user_files(kind) or not is_tool_type(kind)):
             return True
         return _is_record(kind)
 
     def may_refer_to(self, value: Any, is_imported: bool = False) -> bool:
-        """Whether a restore may put this existing object into an attribute, where the script may
-        call it.
+        """Return whether a restore may put this function, class or constant in an attribute.
 
-        Imported state gets no helper that the script only names: it could choose the arguments of
-        one that runs a command.
+        The script may call it from there. ``is_imported`` says that the state was imported. Such
+        state gets no helper that the script only names: it could choose the arguments of one that
+        runs a command.
         """
         if isinstance(value, Enum) or isinstance_by_name(value, "torch.dtype"):
-            return not callable(value) or type(value) in self._used
+            return not callable(value) or type(value) in self._used_by_script
         if not isinstance(value, FUNCTIONS):
             return False
         if (
@@ -142,7 +144,7 @@ class RestoreAllowlist:
             or is_listed(value, _LIBRARY_CALLABLES)
         ):
             return True
-        if value not in self._used:
+        if value not in self._used_by_script:
             return False
         if value.__module__ in ("math", "torch.nn.functional") or _is_native_functional(value):
             return True
@@ -158,22 +160,22 @@ class RestoreAllowlist:
         return is_user_file(function.__code__.co_filename) or package_of(function) in self.packages
 
     @cached_property
-    def _used(self) -> set[Any]:
-        """The classes and functions that the held ones name in their code.
+    def _used_by_script(self) -> set[Any]:
+        """The classes and functions that the attributes hold, and all that their code refers to.
 
-        It follows only the script's own functions.
+        The search goes on only through the script's own functions.
         """
-        found: set[Any] = set()
+        reached: set[Any] = set()
         waiting = [*self._held_types, *self._held_callables]
         while waiting:
             value = waiting.pop()
-            if value in found:
+            if value in reached:
                 continue
-            found.add(value)
+            reached.add(value)
             for function in _functions_of(value):
                 if self._is_script_function(function):
                     waiting += _find_referenced(function, value)
-        return found
+        return reached
 
 
 def _is_native_functional(value: Any) -> bool:
@@ -187,7 +189,10 @@ def _is_native_functional(value: Any) -> bool:
 
 
 def is_listed(value: Any, names_by_module: dict[str, str]) -> bool:
-    """Whether the value is one of these members of loaded modules."""
+    """Return whether the value is one of the listed members of a loaded module.
+
+    ``names_by_module`` maps a module's name to the names of members, separated by spaces.
+    """
     loaded = (
         (vars(sys.modules[module]), names)
         for module, names in names_by_module.items()
@@ -207,9 +212,9 @@ def may_set(owner: Any, name: Any) -> bool:
     """
     if isinstance(owner, dict | list | tuple):
         return True
-    if type(name) is not str or (
-        is_module(owner) and name != "training" and name in module_internals()
-    ):
+    if type(name) is not str:
+        return False
+    if is_module(owner) and name != "training" and name in module_internals():
         return False
     kind: type = type(owner)
     return _is_data_field(kind, name)
@@ -217,12 +222,12 @@ def may_set(owner: Any, name: Any) -> bool:
 
 @lru_cache(maxsize=16384)
 def _is_data_field(kind: type, name: str) -> bool:
+    """Return whether ``name`` holds data in objects of this class, unlike a method or property."""
     if name.startswith("__") and name.endswith("__"):
         return False
     member = next((vars(base)[name] for base in kind.__mro__ if name in vars(base)), None)
-    if isinstance(member, MemberDescriptorType | cached_property) or name in getattr(
-        kind, "__dataclass_fields__", ()
-    ):
+    is_slot_or_cache = isinstance(member, MemberDescriptorType | cached_property)
+    if is_slot_or_cache or name in getattr(kind, "__dataclass_fields__", ()):
         return True
     return not hasattr(type(member), "__get__")
 
@@ -233,17 +238,19 @@ def find_object(name: list[str]) -> Any:
     It avoids ``getattr``, with which a lazy module would import what the checkpoint names."""
     module, qualified = name
     if "<locals>" in qualified:
-        return [
+        # No module lists a class that was defined in a function, so search all classes.
+        matches = [
             kind
             for kind in _subclasses(object)
             if kind.__qualname__ == qualified and kind.__module__ == module
-        ][-1]
-    found: Any = sys.modules[module]
+        ]
+        return matches[-1]
+    current: Any = sys.modules[module]
     for part in qualified.split("."):
-        if not issubclass(type(found), ModuleType | type):
+        if not issubclass(type(current), ModuleType | type):
             raise LookupError(qualified)
-        found = found[part] if isinstance(found, EnumMeta) else vars(found)[part]
-    return found.__func__ if type(found) is staticmethod else found
+        current = current[part] if isinstance(current, EnumMeta) else vars(current)[part]
+    return current.__func__ if type(current) is staticmethod else current
 
 
 def _subclasses(kind: type) -> Iterator[type]:
@@ -262,10 +269,10 @@ def _is_record(kind: type) -> bool:
     members = (
         item for base in kind.__mro__ if base not in (tuple, object) for item in vars(base).items()
     )
-    return all(name in _RECORD_METHODS for name, member in members if _function_in(member))
+    return all(name in _RECORD_METHODS for name, member in members if _unwrap_function(member))
 
 
-def _function_in(member: Any) -> Any:
+def _unwrap_function(member: Any) -> Any:
     """Return the function behind a method, a property or a decorator; None for other values."""
     if isinstance(member, property):
         member = member.fget
@@ -278,12 +285,13 @@ def _function_in(member: Any) -> Any:
 
 
 def _functions_of(value: Any) -> Iterator[Any]:
+    """Yield all methods of a class, also inherited ones. For a function, yield the function."""
     members = (
         [member for base in value.__mro__ for member in vars(base).values()]
         if isinstance(value, type)
         else [value]
     )
-    return filter(None, map(_function_in, members))
+    return filter(None, map(_unwrap_function, members))
 
 
 def _find_referenced(function: FunctionType, owner: Any) -> list[Any]:
@@ -300,9 +308,10 @@ def _find_referenced(function: FunctionType, owner: Any) -> list[Any]:
     values += [
         member for name, member in vars(owner).items() if name in names and isinstance(member, type)
     ]
-    values += gc.get_referents(*function.__closure__ or ())  # a cell may be empty
+    values += gc.get_referents(*function.__closure__ or ())  # also works for empty cells
     modules: set[ModuleType] = set()
-    for value in values:  # it grows, as for `torch.nn.functional.relu`
+    # The list grows during the loop, to follow chains such as ``torch.nn.functional.relu``.
+    for value in values:
         if issubclass(type(value), ModuleType) and value not in modules:
             modules.add(value)
             values.extend(vars(value).get(name) for name in names)
@@ -310,5 +319,6 @@ def _find_referenced(function: FunctionType, owner: Any) -> list[Any]:
 
 
 def _names_in(code: CodeType) -> set[str]:
+    """Return the names of globals and attributes that the code and its inner functions use."""
     inner = (_names_in(constant) for constant in code.co_consts if isinstance(constant, CodeType))
     return set(code.co_names).union(*inner)

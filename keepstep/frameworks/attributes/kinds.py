@@ -96,6 +96,7 @@ def is_module(value: Any) -> bool:
 
 
 def has_state_dict(value: Any) -> bool:
+    """Return whether it has ``state_dict`` and ``load_state_dict``, and is not a torch module."""
     return (
         hasattr(type(value), "state_dict")
         and hasattr(type(value), "load_state_dict")
@@ -115,12 +116,15 @@ def is_tool(value: Any) -> bool:
 
 @cache
 def is_tool_type(kind: type) -> bool:
+    """Return whether objects of this class are tools, such as loggers, without state to save."""
     if kind in _CSV_TYPES:
         return True
-    if package_of(kind) not in _TOOLS and any(
+    # The user's own callback may hold state, although its base class belongs to a tool.
+    is_users_callback = package_of(kind) not in _TOOLS and any(
         package_of(base) in _TOOLS and base.__name__.endswith("Callback") for base in kind.__mro__
-    ):
-        return False  # the user's own, inside another one
+    )
+    if is_users_callback:
+        return False
     return any(
         package_of(base) in _TOOLS
         or str(base.__module__).startswith(_TOOL_MODULES)
@@ -132,11 +136,13 @@ def is_tool_type(kind: type) -> bool:
 def _is_device_object(kind: type) -> bool:
     """Whether it is a stream, an event, a graph or the like of the accelerator.
 
-    Its gradient scaler is state.
+    The gradient scaler, in ``torch.<accelerator>.amp``, does not count, because it is state.
     """
     torch = sys.modules.get("torch")
-    if torch is None or kind in (torch.Stream, torch.Event):
-        return torch is not None
+    if torch is None:
+        return False
+    if kind in (torch.Stream, torch.Event):
+        return True
     accelerator = accelerator_type()
     module = f"{kind.__module__}."
     return (
@@ -156,6 +162,7 @@ def is_helper(value: Any, packages: Collection[str]) -> bool:
     kind: Any = type(value)
     if is_module(value) or kind is types.SimpleNamespace:
         return True
+    # A restore creates the object with ``object.__new__``, so it must not need another one.
     if kind.__new__ is not object.__new__ or kind is object or is_tool(value):
         return False
     if package_of(kind) in packages or not _is_installed(kind):
@@ -174,6 +181,7 @@ def _is_data(value: Any) -> bool:
 
 @cache
 def _is_installed(kind: type) -> bool:
+    """Return whether the class comes from an installed package or from the standard library."""
     file = getattr(sys.modules.get(kind.__module__), "__file__", None) or ""
     return "-packages/" in file or (
         package_of(kind) in sys.stdlib_module_names
@@ -192,20 +200,23 @@ def fields_of(value: Any, weights: bool = True) -> dict[Any, Any]:
     if isinstance(value, list | tuple):
         return dict(enumerate(value))
     kind: type = type(value)
-    found = getattr(value, "__dict__", {})
+    attributes = getattr(value, "__dict__", {})
     if not is_module(value):
-        return found | {name: getattr(value, name) for name in _slots(kind) if hasattr(value, name)}
-    internal = module_internals()
-    plain = {name: item for name, item in found.items() if name not in internal}
+        slots = {name: getattr(value, name) for name in _slots(kind) if hasattr(value, name)}
+        return attributes | slots
+    internal_names = module_internals()
+    plain_attributes = {
+        name: item for name, item in attributes.items() if name not in internal_names
+    }
     if weights:
         return {
-            **plain,
+            **plain_attributes,
             "training": value.training,
             **value._parameters,
             **value._buffers,
             **value._modules,
         }
-    return plain | {
+    return plain_attributes | {
         name: value._buffers[name]
         for name in value._non_persistent_buffers_set
         if name in value._buffers
@@ -234,6 +245,7 @@ def _slots(kind: type) -> list[str]:
 
 @cache
 def module_internals() -> frozenset[str]:
+    """Return the names of the attributes that torch itself gives every module."""
     return frozenset(vars(sys.modules["torch"].nn.Module())) | {"_compiled_call_impl"}
 
 
@@ -254,12 +266,13 @@ def find_library_attributes(packages: frozenset[str], owner: Any) -> frozenset[s
 
 @cache
 def _find_assigned_names(kind: type) -> frozenset[str]:
+    """Return each ``name`` for which the source text of the class has ``self.name = ...``."""
     # Parsing the source or its bytecode would slow down every restart.
     source = "".join(
         linecache.getlines(getattr(sys.modules.get(kind.__module__), "__file__", None) or "")
     )
-    body = (
-        source.partition(f"\nclass {kind.__name__}(")[2]
-        or source.partition(f"\nclass {kind.__name__}:")[2]
-    )
-    return frozenset(_ASSIGNED.findall(body.partition("\nclass ")[0]))
+    _, _, after_header = source.partition(f"\nclass {kind.__name__}(")
+    if not after_header:
+        _, _, after_header = source.partition(f"\nclass {kind.__name__}:")
+    class_body, _, _ = after_header.partition("\nclass ")
+    return frozenset(_ASSIGNED.findall(class_body))

@@ -16,7 +16,7 @@ from datetime import datetime, timedelta
 from enum import Enum
 from pathlib import PosixPath
 from types import SimpleNamespace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -44,13 +44,16 @@ from keepstep.state.model_files import SOURCES, SUFFIXES, FolderRelocation
 from keepstep.state.parts import get_part_state, restore_part
 from keepstep.state.tree import SCALARS, StateError, describe_leaf, is_array, is_torch_tensor
 
+if TYPE_CHECKING:
+    import torch
+
 ValueNode = dict[str, Any]
 MAX_DEPTH = 16  # of values inside each other; each takes up to three of a snapshot's levels
-STACKED = 16  # a longer list of single values is saved as one array
-# For a node that does not fit.
+MAX_UNSTACKED_ITEMS = 16  # a longer list of single values is saved as one array
+# ``ValueLoader`` raises one of these for a node that does not fit the script.
 LOAD_ERRORS = (LookupError, AttributeError, TypeError, ValueError, ArithmeticError, RuntimeError)
 # Type -> (how to save it, how to rebuild it).
-_SIMPLE: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
+_SIMPLE_CODECS: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     PosixPath: (str, PosixPath),
     complex: (repr, complex),
     datetime: (datetime.isoformat, datetime.fromisoformat),
@@ -60,8 +63,8 @@ _SIMPLE: dict[type, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
     ),
     range: (lambda value: [value.start, value.stop, value.step], lambda saved: range(*saved)),
 }
-# In older checkpoints.
-_REBUILD = {kind.__name__: rebuild for kind, (_, rebuild) in _SIMPLE.items()} | {
+# Rebuilds a simple value, by the kind of its node. Only older checkpoints have "bytes".
+_REBUILD = {kind.__name__: rebuild for kind, (_, rebuild) in _SIMPLE_CODECS.items()} | {
     "bytes": bytes.fromhex
 }
 
@@ -84,60 +87,79 @@ class KnownObjects:
         self.objects = dict(objects)
         for name, part in objects.items():
             if is_module(part):
-                for key, module in part.named_modules(prefix=name):
-                    weights = module._parameters | {
-                        k: v
-                        for k, v in module._buffers.items()
-                        if k not in module._non_persistent_buffers_set
-                    }
-                    self.objects |= {key: module} | {
-                        f"{key}.{k}": weight for k, weight in weights.items() if weight is not None
-                    }
-        self._names = {
+                self._add_modules_and_weights(name, part)
+        self._name_by_id = {
             id(value): name for name, value in self.objects.items() if type(value) not in SCALARS
         }
-        self._views = {
-            place: name for name, value in self.objects.items() if (place := _place(value))
+        self._name_by_memory = {
+            memory: name
+            for name, value in self.objects.items()
+            if (memory := _describe_memory(value))
         }
         self.modules = {name: value for name, value in self.objects.items() if is_module(value)}
-        self.keys: dict[str, Any] = {}  # see ``add_key``
+        # The objects that dicts may use as keys, by name, and their names by id. See ``add_key``.
+        self.keys: dict[str, Any] = {}
         self.key_names: dict[int, str] = {}
 
-    def add_key(self, name: str, value: Any) -> None:
-        """Note an object that the script has built.
+    def _add_modules_and_weights(self, name: str, root: torch.nn.Module) -> None:
+        """Add each submodule of ``root``, its parameters and its persistent buffers."""
+        for path, module in root.named_modules(prefix=name):
+            persistent_buffers = {
+                key: buffer
+                for key, buffer in module._buffers.items()
+                if key not in module._non_persistent_buffers_set
+            }
+            self.objects[path] = module
+            for key, weight in (module._parameters | persistent_buffers).items():
+                if weight is not None:
+                    self.objects[f"{path}.{key}"] = weight
 
-        If dicts find it by its identity, a copy could not replace it as their key.
+    def add_key(self, name: str, value: Any) -> None:
+        """Note an object that the script has built, in case a saved dict uses it as a key.
+
+        If it is hashed by identity, a restored copy could not replace it as that key. So such a key
+        is saved by ``name``.
         """
         kind: Any = type(value)
         if (
             kind.__hash__ is object.__hash__
             and kind not in SCALARS
             and not isinstance(value, FUNCTIONS)
-            and id(value) not in self._names
+            and id(value) not in self._name_by_id
         ):
             self.keys[name] = value
             self.key_names.setdefault(id(value), name)
 
     def reference(self, value: Any) -> ValueNode | None:
-        """Return a node if the value is one of the objects, or shares the memory of a weight as the
-        entries of a ``state_dict`` do.
-        """
-        if id(value) in self._names:
-            return {"known": self._names[id(value)]}
-        name = self._views.get(place := _place(value))
-        return {"view": name} if name and _place(self.objects[name]) == place else None
+        """Return a node that refers to a known object, or None if the value must be saved itself.
 
-    def original_of(self, module: Any) -> str | None:
+        A tensor that shares the memory of a weight, like an entry of a ``state_dict``, counts too.
+        """
+        if id(value) in self._name_by_id:
+            return {"known": self._name_by_id[id(value)]}
+        memory = _describe_memory(value)
+        name = self._name_by_memory.get(memory)
+        # Check again, because the weight may have moved since we indexed it.
+        if name and _describe_memory(self.objects[name]) == memory:
+            return {"view": name}
+        return None
+
+    def original_of(self, module: torch.nn.Module) -> str | None:
         """Return the name of a module of which this one may be a deep copy."""
         alike = (
             name
             for name, other in self.modules.items()
-            if type(other) is type(module) and _form(other) == _form(module)
+            if type(other) is type(module)
+            and _describe_structure(other) == _describe_structure(module)
         )
         return next(alike, None)
 
 
-def _place(value: Any) -> tuple[Any, ...]:
+def _describe_memory(value: Any) -> tuple[Any, ...]:
+    """Return a key that is equal for dense tensors that view the same memory in the same way.
+
+    Return an empty tuple for any other value.
+    """
     torch = sys.modules.get("torch")
     if (
         torch is None
@@ -149,7 +171,8 @@ def _place(value: Any) -> tuple[Any, ...]:
     return value.data_ptr(), value.shape, value.stride(), value.dtype
 
 
-def _form(module: Any) -> list[Any]:
+def _describe_structure(module: torch.nn.Module) -> list[Any]:
+    """Return the name, the class and the parameter shapes of each submodule."""
     return [
         (name, type(child), [getattr(p, "shape", None) for p in child._parameters.values()])
         for name, child in module.named_modules()
@@ -163,83 +186,86 @@ class ValueSaver:
     """
 
     def __init__(self, known: KnownObjects, allowlist: RestoreAllowlist) -> None:
-        self._known = known
+        self._known_objects = known
         self._allowlist = allowlist
         self.seen: dict[int, tuple[str, Any]] = {}
         self.files: set[str] = set()  # the values that may name a model file
 
     def save(self, value: Any, path: str, depth: int = 0, in_copy: bool = False) -> ValueNode:
-        """Return a node that shares only arrays with ``value``. Raises UnsavableValueError."""
+        """Convert a value to a node that shares only arrays with it. Raises UnsavableValueError.
+
+        ``path`` names the value's place, ``depth`` counts the values around it, and ``in_copy``
+        says that it lies inside a deep copy of a known module.
+        """
         kind = type(value)
         if kind in (str, PosixPath) and str(value).endswith(SUFFIXES):
             self.files.add(str(value))
         if kind in SCALARS:
             return {"value": value}
-        reference = self._known.reference(value)
+        reference = self._known_objects.reference(value)
         if reference:
             return reference
         if id(value) in self.seen:
-            return {"again": self.seen[id(value)][0]}
+            first_path, _ = self.seen[id(value)]
+            return {"again": first_path}
         if is_array(value, kind):
             return _save_array(value)
         if depth > MAX_DEPTH:
             raise UnsavableValueError(value)
-        if kind in _SIMPLE:
-            return {kind.__name__: _SIMPLE[kind][0](value)}
+        if kind in _SIMPLE_CODECS:
+            encode, _ = _SIMPLE_CODECS[kind]
+            return {kind.__name__: encode(value)}
         if isinstance(value, Enum):
             if not self._allowlist.may_refer_to(value):
                 raise DisallowedValueError(value)
-            return {"named": [kind.__module__, f"{_name(kind)[1]}.{value.name}"]}
-        if kind.__module__ == "torch" and kind.__name__ in ("dtype", "device"):
-            return (
-                {"named": str(value).split(".")}
-                if kind.__name__ == "dtype"
-                else {"device": value.type}
-            )
+            module_name, class_name = _get_importable_name(kind)
+            return {"named": [module_name, f"{class_name}.{value.name}"]}
+        if kind.__module__ == "torch" and kind.__name__ == "dtype":
+            return {"named": str(value).split(".")}
+        if kind.__module__ == "torch" and kind.__name__ == "device":
+            return {"device": value.type}
         if isinstance(value, FUNCTIONS):
-            return self._function(value)
+            return self._save_function(value)
         if isinstance(value, CONTAINERS):
-            return self._container(value, path, depth + 1)
+            return self._save_container(value, path, depth + 1)
         if is_listed(kind, GENERATORS):
-            made_of = _name(type(value.bit_generator)) if hasattr(value, "bit_generator") else None
-            device = [value.device.type] if hasattr(value, "device") else []
-            return {"generator": [_name(kind), made_of, get_part_state(value), *device]}
+            return _save_generator(value)
         if not is_helper(value, self._allowlist.packages):
             raise UnsavableValueError(value)
-        return self._object(value, path, depth + 1, in_copy)
+        return self._save_object(value, path, depth + 1, in_copy)
 
     def items(self, value: Any, path: str, depth: int = 0) -> ValueNode:
-        """Return the contents of a container; for a dict, its keys and then its values.
+        """Save the contents of a container. For a dict, save its keys and then its values.
 
         Raises UnsavableValueError.
         """
         if isinstance(value, dict):
-            return {
-                "pairs": [
-                    self._keys(value, f"{path}#", depth),
-                    self.items(list(value.values()), path, depth),
-                ]
-            }
+            keys_node = self._save_keys(value, f"{path}#", depth)
+            values_node = self.items(list(value.values()), path, depth)
+            return {"pairs": [keys_node, values_node]}
         items = list(value)
-        kinds = set(map(type, value))
-        if kinds <= SCALARS:
-            self.files.update(
-                item
-                for item in (items if str in kinds else ())
-                if type(item) is str and item.endswith(SUFFIXES)
-            )
+        item_types = set(map(type, value))
+        if item_types <= SCALARS:
+            if str in item_types:
+                self.files.update(
+                    item for item in items if type(item) is str and item.endswith(SUFFIXES)
+                )
             return {"values": items}
-        if len(items) > STACKED and len(kinds) == 1 and is_array(items[0], type(items[0])):
-            if isinstance(items[0], np.number):
+        # Save a long list of NumPy numbers or of scalar tensors as one array.
+        is_long_and_uniform = len(items) > MAX_UNSTACKED_ITEMS and len(item_types) == 1
+        if is_long_and_uniform and is_array(items[0], type(items[0])):
+            first = items[0]
+            if isinstance(first, np.number):
                 return {"stack": _save_array(np.array(items))}
-            if is_torch_tensor(items[0]) and {
-                (item.shape, item.dtype, item.device) for item in items
-            } == {((), items[0].dtype, items[0].device)}:
-                return {"stack": _save_array(sys.modules["torch"].stack(items).detach())}
+            if is_torch_tensor(first):
+                layouts = {(item.shape, item.dtype, item.device) for item in items}
+                if layouts == {((), first.dtype, first.device)}:
+                    return {"stack": _save_array(sys.modules["torch"].stack(items).detach())}
         return {"nodes": [self.save(item, f"{path}.{i}", depth) for i, item in enumerate(items)]}
 
-    def _keys(self, value: dict[Any, Any], path: str, depth: int) -> ValueNode:
-        names = self._known.key_names
+    def _save_keys(self, value: dict[Any, Any], path: str, depth: int) -> ValueNode:
+        """Save a dict's keys. One that ``KnownObjects.add_key`` has noted is saved by its name."""
+        names = self._known_objects.key_names
         if names.keys().isdisjoint(map(id, value)):
             return self.items(list(value), path, depth)
         return {
@@ -249,26 +275,27 @@ class ValueSaver:
             ]
         }
 
-    def _container(self, value: Any, path: str, depth: int) -> ValueNode:
-        option = (
-            value.maxlen
-            if isinstance(value, deque)
-            else value.default_factory
-            if isinstance(value, defaultdict)
-            else None
-        )
-        return {
-            "container": self.items(value, path, depth)
-            | {"class": self._class_name(value), "option": self.save(option, path, depth)}
-        }
+    def _save_container(self, value: Any, path: str, depth: int) -> ValueNode:
+        """Save a container's contents, its class, and the argument that its constructor needs."""
+        option: Any = None
+        if isinstance(value, deque):
+            option = value.maxlen
+        elif isinstance(value, defaultdict):
+            option = value.default_factory
+        body = self.items(value, path, depth)
+        body["class"] = self._class_name(value)
+        body["option"] = self.save(option, path, depth)
+        return {"container": body}
 
-    def _object(self, value: Any, path: str, depth: int, in_copy: bool) -> ValueNode:
+    def _save_object(self, value: Any, path: str, depth: int, in_copy: bool) -> ValueNode:
         """Save an object by its fields.
 
         The copy of a known module needs only its weights and numbers: the original has the rest.
         """
         self.seen[id(value)] = path, value
-        original = self._known.original_of(value) if is_module(value) and not in_copy else None
+        original = (
+            self._known_objects.original_of(value) if is_module(value) and not in_copy else None
+        )
         fields = fields_of(value)
         in_copy = in_copy or original is not None
         if in_copy:
@@ -289,35 +316,36 @@ class ValueSaver:
         if not in_copy:
             body["class"] = self._class_name(value)
         if is_module(value) and not in_copy:
+            # Record for each buffer whether it is persistent.
             body["buffers"] = {
                 key: key not in value._non_persistent_buffers_set for key in value._buffers
             }
         return {"object": body}
 
     def _class_name(self, value: Any) -> list[str]:
-        name = _name(type(value))
+        """Return the name of the value's class. Raises if a restore could not build it."""
+        name = _get_importable_name(type(value))
         if not self._allowlist.may_build(type(value)):
             raise DisallowedValueError(value)
         return name
 
-    def _function(self, value: Any) -> ValueNode:
-        maker, local, _ = value.__qualname__.partition(".<locals>")
-        if local and value.__module__ == AVERAGING:  # the rule of an AveragedModel
-            return {
-                "made": [
-                    [value.__module__, maker],
-                    dict(inspect.getclosurevars(inspect.unwrap(value)).nonlocals),
-                ]
-            }
-        name = _name(value)
+    def _save_function(self, value: Any) -> ValueNode:
+        """Save a function or a class by its name."""
+        factory_name, is_local, _ = value.__qualname__.partition(".<locals>")
+        if is_local and value.__module__ == AVERAGING:
+            # The rule of an AveragedModel is a closure. Save its factory and that one's arguments.
+            arguments = dict(inspect.getclosurevars(inspect.unwrap(value)).nonlocals)
+            return {"made": [[value.__module__, factory_name], arguments]}
+        name = _get_importable_name(value)
         if not self._allowlist.may_refer_to(value):
             raise DisallowedValueError(value)
         return {"named": name}
 
 
 def _save_array(value: Any) -> ValueNode:
+    """Save an array, or a tensor with its device type and its flags. Raises UnsavableValueError."""
     try:
-        describe_leaf("", value)
+        describe_leaf("", value)  # raises if a snapshot cannot hold it
     except StateError:
         raise UnsavableValueError(value) from None
     if not is_torch_tensor(value):
@@ -335,14 +363,36 @@ def _save_array(value: Any) -> ValueNode:
     }
 
 
-def _name(value: Any) -> list[str]:
+def _save_generator(generator: Any) -> ValueNode:
+    """Save a random generator of Python, NumPy or torch.
+
+    The body has its class, its NumPy bit generator or None, its state, and torch's device type.
+    """
+    bit_generator_name = None
+    if hasattr(generator, "bit_generator"):
+        bit_generator_name = _get_importable_name(type(generator.bit_generator))
+    body = [_get_importable_name(type(generator)), bit_generator_name, get_part_state(generator)]
+    if hasattr(generator, "device"):
+        body.append(generator.device.type)
+    return {"generator": body}
+
+
+def _get_importable_name(value: Any) -> list[str]:
+    """Return the [module, qualified name] under which ``find_object`` finds a class or function.
+
+    Raises UnsavableValueError if it has no such name, like a lambda.
+    """
     name = [value.__module__, value.__qualname__]
     try:
-        if isinstance(value, type) if "<locals>" in name[1] else find_object(name) is value:
-            return name
+        if "<locals>" in value.__qualname__:
+            can_be_found = isinstance(value, type)  # a local function cannot be found again
+        else:
+            can_be_found = find_object(name) is value
     except LookupError:
-        pass
-    raise UnsavableValueError(value)
+        can_be_found = False
+    if not can_be_found:
+        raise UnsavableValueError(value)
+    return name
 
 
 def _find_allowed(name: list[str], is_allowed: Callable[[Any], bool]) -> Any:
@@ -357,13 +407,34 @@ def _find_listed(name: list[str], listed: dict[str, str]) -> Any:
     return _find_allowed(name, lambda found: is_listed(found, listed))
 
 
-def _device(kind: str) -> Any:
+def _choose_device(kind: str) -> Any:
     """Return the rank's device for a type of accelerator, and the CPU if the rank has none."""
     torch = sys.modules["torch"]
     accelerator = None if kind in ("cpu", "meta") else accelerator_type()
     if accelerator is None or not torch.accelerator.is_available():
         return torch.device("meta" if kind == "meta" else "cpu")
     return torch.device(accelerator, torch.accelerator.current_device_index())
+
+
+def _load_tensor(body: list[Any]) -> Any:
+    """Return a copy of a tensor that ``_save_array`` has saved, on its former type of device."""
+    tensor, device_type, is_parameter, requires_grad = body
+    device = tensor.device if tensor.device.type == device_type else _choose_device(device_type)
+    tensor = tensor.to(device, copy=True)
+    if is_parameter:
+        return sys.modules["torch"].nn.Parameter(tensor, requires_grad)
+    return tensor.requires_grad_(requires_grad)
+
+
+def _load_generator(body: list[Any]) -> Any:
+    """Rebuild a random generator that ``_save_generator`` has saved."""
+    class_name, bit_generator_name, state, *device_types = body
+    if bit_generator_name:
+        bit_generator = _find_listed(bit_generator_name, BIT_GENERATORS)()
+        generator = _find_listed(class_name, GENERATORS)(bit_generator)
+    else:
+        generator = _find_listed(class_name, GENERATORS)(*map(_choose_device, device_types))
+    return restore_part(generator, state)
 
 
 class ValueLoader:
@@ -375,68 +446,56 @@ class ValueLoader:
     def __init__(
         self, known: KnownObjects, allowlist: RestoreAllowlist, move: FolderRelocation
     ) -> None:
-        self._known = known
+        self._known_objects = known
         self._allowlist = allowlist
-        self._move = move
+        self._relocation = move
         self.seen: dict[str, Any] = {}
 
     def load(self, node: ValueNode, path: str, inside_copy: Any = None) -> Any:
-        """Return a new value.
+        """Build a new value from a node that ``ValueSaver.save`` has returned.
 
+        Inside the copy of a known module, ``inside_copy`` is what that copy has in this place.
         Raises one of LOAD_ERRORS if the node is invalid, or names what the script lacks or does not
         allow.
         """
         ((kind, body),) = node.items()
         match kind:
             case "value":
-                return self._move.relocate_path(body) if type(body) is str else copy_tree(body)
+                return (
+                    self._relocation.relocate_path(body) if type(body) is str else copy_tree(body)
+                )
             case "PosixPath":
-                return PosixPath(self._move.relocate_path(body))
+                return PosixPath(self._relocation.relocate_path(body))
             case "known":
-                return self._known.objects[body]
+                return self._known_objects.objects[body]
             case "view":
-                return self._known.objects[body].detach()
+                return self._known_objects.objects[body].detach()
             case "again":
                 return self.seen[body]
             case "named":
                 return _find_allowed(
                     body, lambda found: self._allowlist.may_refer_to(found, SOURCES.is_imported)
                 )
-            case "made":
+            case "made":  # the averaging rule of an AveragedModel: its factory and the arguments
                 return _find_listed(body[0], AVERAGING_RULES)(**body[1])
             case "device":
-                return _device(body)
+                return _choose_device(body)
             case "tensor":
-                tensor, device, is_parameter, trains = body
-                tensor = tensor.to(
-                    tensor.device if tensor.device.type == device else _device(device), copy=True
-                )
-                return (
-                    sys.modules["torch"].nn.Parameter(tensor, trains)
-                    if is_parameter
-                    else tensor.requires_grad_(trains)
-                )
+                return _load_tensor(body)
             case "generator":
-                arguments = (
-                    [_find_listed(body[1], BIT_GENERATORS)()] if body[1] else map(_device, body[3:])
-                )
-                return restore_part(_find_listed(body[0], GENERATORS)(*arguments), body[2])
+                return _load_generator(body)
             case "container":
-                return self._container(body, path)
+                return self._load_container(body, path)
             case "object":
-                return self._object(body, path, inside_copy)
+                return self._load_object(body, path, inside_copy)
         return _REBUILD[kind](body)
 
     def items(self, node: ValueNode, path: str) -> list[Any]:
         """Return the contents of a container; for a dict, its pairs."""
         if "pairs" in node:
-            return list(
-                zip(
-                    self._keys(node["pairs"][0], f"{path}#"),
-                    self.items(node["pairs"][1], path),
-                    strict=True,
-                )
-            )
+            keys = self._load_keys(node["pairs"][0], f"{path}#")
+            values = self.items(node["pairs"][1], path)
+            return list(zip(keys, values, strict=True))
         if "stack" in node:
             stack = self.load(node["stack"], path)
             if stack.ndim != 1:  # an empty array may have any number of rows
@@ -444,60 +503,64 @@ class ValueLoader:
             return list(map(copy_tree, stack))
         if "values" in node:
             return [
-                self._move.relocate_path(item) if type(item) is str else item
+                self._relocation.relocate_path(item) if type(item) is str else item
                 for item in node["values"]
             ]
         return [self.load(item, f"{path}.{i}") for i, item in enumerate(node["nodes"])]
 
-    def _keys(self, node: ValueNode, path: str) -> list[Any]:
+    def _load_keys(self, node: ValueNode, path: str) -> list[Any]:
+        """Rebuild a dict's keys. A text in place of a node names an object of the script."""
         if "keys" not in node:
             return self.items(node, path)
         return [
-            self._known.keys[key] if type(key) is str else self.load(key, f"{path}.{i}")
+            self._known_objects.keys[key] if type(key) is str else self.load(key, f"{path}.{i}")
             for i, key in enumerate(node["keys"])
         ]
 
-    def _container(self, body: ValueNode, path: str) -> Any:
+    def _load_container(self, body: ValueNode, path: str) -> Any:
+        """Rebuild a container with its saved class and contents."""
         kind = _find_allowed(body["class"], self._allowlist.may_build)
         base: Any = next((base for base in CONTAINERS if issubclass(kind, base)), None)
         if base is None:
             raise LookupError(f"{kind} is not a container")
         items = self.items(body, path)
         option = self.load(body["option"], path)
-        if base is tuple and hasattr(kind, "_fields"):
+        if base is tuple and hasattr(kind, "_fields"):  # a named tuple
             if len(items) != len(kind._fields):
                 raise ValueError(f"{kind.__name__} had other fields")
             return tuple.__new__(kind, items)
         if base in (tuple, frozenset):
             return kind(items)
-        return fill_container(
-            deque(maxlen=option)
-            if kind is deque
-            else defaultdict(option)
-            if kind is defaultdict
-            else base.__new__(kind),
-            items,
-        )
+        if kind is deque:
+            return fill_container(deque(maxlen=option), items)
+        if kind is defaultdict:
+            return fill_container(defaultdict(option), items)
+        return fill_container(base.__new__(kind), items)
 
-    def _object(self, body: ValueNode, path: str, made: Any) -> Any:
-        """``made``: what the copy of a module has in this place."""
+    def _load_object(self, body: ValueNode, path: str, target: Any) -> Any:
+        """Rebuild an object from its saved fields, without calling its constructor.
+
+        The copy of a known module starts as a deep copy of that module. Its submodules are filled
+        in place, and are passed as ``target``.
+        """
         if body["original"] is not None:
-            made = copy.deepcopy(self._known.modules[body["original"]])
+            target = copy.deepcopy(self._known_objects.modules[body["original"]])
         elif "class" in body:
             kind = _find_allowed(body["class"], self._allowlist.may_build)
-            made = SimpleNamespace() if kind is SimpleNamespace else object.__new__(kind)
-        elif not is_module(made):
+            target = SimpleNamespace() if kind is SimpleNamespace else object.__new__(kind)
+        elif not is_module(target):
             raise LookupError("it has another type")
-        if "class" in body and is_module(made):
-            sys.modules["torch"].nn.Module.__init__(made)
+        if "class" in body and is_module(target):
+            sys.modules["torch"].nn.Module.__init__(target)
             for key, persistent in body["buffers"].items():
-                made.register_buffer(key, None, persistent)
-        self.seen[path], present = made, fields_of(made)
+                target.register_buffer(key, None, persistent)
+        current_fields = fields_of(target)
+        self.seen[path] = target
         for key, node in body["fields"].items():
-            if not may_set(made, key):
+            if not may_set(target, key):
                 raise LookupError(f"KeepStep does not set {key}")
-            set_field(made, key, self.load(node, f"{path}.{key}", present.get(key)))
-        return made
+            set_field(target, key, self.load(node, f"{path}.{key}", current_fields.get(key)))
+        return target
 
 
 def fill_container(container: Any, items: list[Any]) -> Any:
@@ -510,6 +573,8 @@ def fill_container(container: Any, items: list[Any]) -> Any:
     if isinstance(container, dict):
         for key, item in items:
             container[key] = item
+    elif isinstance(container, set):
+        container.update(items)
     else:
-        (container.update if isinstance(container, set) else container.extend)(items)
+        container.extend(items)
     return container

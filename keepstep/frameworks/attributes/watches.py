@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import islice
 from operator import is_
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import xxhash
@@ -48,9 +48,13 @@ from keepstep.state.in_place import write_in_place
 from keepstep.state.parts import get_part_state, is_generator, restore_part
 from keepstep.state.tree import SCALARS, is_array, is_torch_tensor
 
+if TYPE_CHECKING:
+    import torch
+
 SAMPLED_VALUES = 4096
 SAMPLED_IN_TENSOR = 256
-WHOLE_BYTES = 1 << 20  # NumPy does not count writes as torch does, so we read more of its arrays
+# NumPy does not count writes as torch does, so we read more of its arrays.
+MAX_WHOLLY_COMPARED_BYTES = 1 << 20
 COMPARED_ITEMS = 4096  # of a container, by identity
 # We look inside all items up to these numbers, and else inside a sample.
 WATCHED_ITEMS = 256
@@ -64,9 +68,9 @@ SHARDED = (
 
 
 class ValueWatch:
-    """A value as it was when training began.
+    """Remembers a value as it was when training began, to tell whether it has changed in place.
 
-    This base class is for values that cannot change in place, or whose changes are no state. Once
+    This base class is for values that cannot change in place, or whose changes are not state. Once
     ``dirty``, the attribute is saved even if it changes back.
     """
 
@@ -96,15 +100,22 @@ class OpaqueWatch(ValueWatch):
 
 def make_sample_index(shape: Sequence[int], count: int) -> tuple[Any, ...]:
     """Return an index that picks about ``count`` values from all over an array."""
-    per_axis = count ** (1 / max(1, sum(size > 1 for size in shape)))
-    return (*(slice(None, None, math.ceil(size / per_axis) or 1) for size in shape), ...)
+    long_axes = [size for size in shape if size > 1]
+    values_per_axis = count ** (1 / max(1, len(long_axes)))
+    strides = [max(1, math.ceil(size / values_per_axis)) for size in shape]
+    # With the ellipsis, an array without axes stays an array.
+    return (*(slice(None, None, stride) for stride in strides), ...)
 
 
 class _ArrayWatch(ValueWatch):
-    def __init__(self, value: Any) -> None:
-        super().__init__(value)
+    """Watches a NumPy array through a checksum of all its values, or of a sample if it is large."""
+
+    def __init__(self, array: Any) -> None:
+        super().__init__(array)
         self._sample = (
-            ... if value.nbytes <= WHOLE_BYTES else make_sample_index(value.shape, SAMPLED_VALUES)
+            ...
+            if array.nbytes <= MAX_WHOLLY_COMPARED_BYTES
+            else make_sample_index(array.shape, SAMPLED_VALUES)
         )
         self._initial = self._checksum()
 
@@ -122,37 +133,38 @@ class _ArrayWatch(ValueWatch):
 
 
 class _TensorWatch(ValueWatch):
-    """Watches a tensor through torch's count of its writes.
+    """Watches a tensor through torch's version counter, and through a sample of its values.
 
-    The sample finds those through ``.data``, which it does not count.
+    The sample finds writes through ``.data``, which the counter misses.
     """
 
     def __init__(self, value: Any) -> None:
         super().__init__(value)
         torch = sys.modules["torch"]
-        dense = (
+        is_dense = (
             type(value) in (torch.Tensor, torch.nn.Parameter)
             and value.layout is torch.strided
             and not value.is_meta
         )
-        self._writes = None if value.is_inference() else value._version
+        # A tensor from inference mode has no version counter.
+        self._initial_version = None if value.is_inference() else value._version
         self._shape = value.shape
         self._sample = make_sample_index(value.shape, SAMPLED_IN_TENSOR)
-        self._initial = value.detach()[self._sample].clone() if dense else None
+        self._initial = value.detach()[self._sample].clone() if is_dense else None
 
     def changed(self) -> bool:
-        value = self.value
-        if value.shape != self._shape or (
-            self._writes is not None and value._version != self._writes
-        ):
+        tensor: torch.Tensor = self.value
+        if tensor.shape != self._shape:
             return True
-        if self._initial is None:
+        if self._initial_version is not None and tensor._version != self._initial_version:
+            return True
+        if self._initial is None:  # it is not dense, so we have no sample
             return False
-        now = value.detach()[self._sample].to(self._initial.device)
-        # NaN.
-        return now.dtype != self._initial.dtype or not (
-            now.equal(self._initial) or trees_equal(now.cpu(), self._initial.cpu())
-        )
+        sample = tensor.detach()[self._sample].to(self._initial.device)
+        if sample.dtype != self._initial.dtype:
+            return True
+        # ``equal`` is False if there is a NaN, so ask the slower ``trees_equal`` then.
+        return not (sample.equal(self._initial) or trees_equal(sample.cpu(), self._initial.cpu()))
 
     def save(self, saver: ValueSaver, path: str) -> Any:
         return saver.save(self.value, path)
@@ -194,16 +206,16 @@ class _VariablesWatch(ValueWatch):
 
     def __init__(self, value: Any) -> None:
         super().__init__(value)
-        ordered = sorted(variables_of(value) or [], key=lambda variable: math.prod(variable.shape))
-        self._compared = ordered[
-            : 1 + sum(math.prod(variable.shape) <= SAMPLED_VALUES for variable in ordered)
-        ]
-        self._count, self._initial = len(ordered), copy_tree(read_variables(self._compared))
+        by_size = sorted(variables_of(value) or [], key=lambda variable: math.prod(variable.shape))
+        small = [variable for variable in by_size if math.prod(variable.shape) <= SAMPLED_VALUES]
+        self._compared_variables = by_size[: len(small) + 1]
+        self._variable_count = len(by_size)
+        self._initial = copy_tree(read_variables(self._compared_variables))
 
     def changed(self) -> bool:
-        return len(variables_of(self.value) or []) != self._count or not trees_equal(
-            self._initial, read_variables(self._compared)
-        )
+        if len(variables_of(self.value) or []) != self._variable_count:
+            return True
+        return not trees_equal(self._initial, read_variables(self._compared_variables))
 
     def save(self, saver: ValueSaver, path: str) -> Any:
         return read_variables(variables_of(self.value) or [])
@@ -213,28 +225,31 @@ class _VariablesWatch(ValueWatch):
 
 
 class ContainerWatch(ValueWatch):
-    """A container that is saved whole."""
+    """Watches a container that is saved whole, through its length and some of its items."""
 
-    def __init__(self, value: Any, inner: Collection[ValueWatch]) -> None:
+    def __init__(self, value: Any, item_watches: Collection[ValueWatch]) -> None:
         super().__init__(value)
-        self._inner, self._length, self._initial = inner, len(value), self._sample()
+        self._item_watches = item_watches
+        self._length = len(value)
+        self._initial = self._sample()
 
     def _sample(self) -> list[Any]:
+        """Return the items that we compare by identity. For a dict, these are keys and values."""
         value = self.value
         if isinstance(value, list | tuple):
             return list(value[:: len(value) // COMPARED_ITEMS + 1])
-        return [
-            *islice(value, COMPARED_ITEMS),
-            *islice(value.values() if isinstance(value, dict) else (), COMPARED_ITEMS),
-        ]
+        items = list(islice(value, COMPARED_ITEMS))
+        if isinstance(value, dict):
+            items.extend(islice(value.values(), COMPARED_ITEMS))
+        return items
 
     def changed(self) -> bool:
         if len(self.value) != self._length or not all(map(is_, self._sample(), self._initial)):
             return True
-        return any(watch.changed() for watch in self._inner)
+        return any(watch.changed() for watch in self._item_watches)
 
     def save(self, saver: ValueSaver, path: str) -> Any:
-        if isinstance(self.value, tuple | frozenset):
+        if isinstance(self.value, tuple | frozenset):  # ``load`` could not fill it in place
             raise UnsavableValueError(self.value)
         return saver.items(self.value, path)
 
@@ -243,9 +258,9 @@ class ContainerWatch(ValueWatch):
 
 
 class FieldsWatch(ValueWatch):
-    """An object or a short container whose fields are saved one by one.
+    """Watches an object or a short container whose fields are saved one by one.
 
-    ``skipped`` names those that are not ours to save.
+    ``weights``: see ``fields_of``. ``skipped`` names the fields that are not ours to save.
     """
 
     def __init__(
@@ -257,39 +272,41 @@ class FieldsWatch(ValueWatch):
         skipped: Collection[str] = (),
     ) -> None:
         super().__init__(value)
-        self._weights = weights
+        self._includes_weights = weights
         self._skipped = skipped
         self.locked: Collection[str] = ()  # fields that keep the script's value
         watcher.allowlist.add_type(type(value))
         self.watches = {key: watcher.watch(item, depth + 1) for key, item in self.fields().items()}
+        # Prepare the shortcut of ``is_untouched``, for a module whose fields are all constants.
         is_layer = (
             is_module(value)
-            and not (weights or isinstance(value, CONTAINERS))
+            and not weights
+            and not isinstance(value, CONTAINERS)
             and not value._non_persistent_buffers_set
         )
         is_constant = is_layer and all(type(watch) is ValueWatch for watch in self.watches.values())
         self._constant_names = list(vars(value)) if is_constant else None
 
     def fields(self) -> dict[Any, Any]:
-        found = fields_of(self.value, self._weights)
-        return (
-            {key: item for key, item in found.items() if key not in self._skipped}
-            if self._skipped
-            else found
-        )
+        """Return the current fields, without the skipped ones."""
+        fields = fields_of(self.value, self._includes_weights)
+        if not self._skipped:
+            return fields
+        return {key: item for key, item in fields.items() if key not in self._skipped}
 
     def is_untouched(self) -> bool:
-        """Whether it is a torch module that holds only its first constants.
+        """Return whether it is a torch module that still holds only its initial constants.
 
-        That is far faster than ``fields``, and true of most layers.
+        This check is far faster than ``fields``, and is true of most layers.
         """
         if self._constant_names is None:
             return False
-        now = vars(self.value)
-        if list(now) != self._constant_names or now["_non_persistent_buffers_set"]:
+        attributes = vars(self.value)
+        if list(attributes) != self._constant_names or attributes["_non_persistent_buffers_set"]:
             return False
         return all(
-            now[key] is watch.value and not watch.dirty for key, watch in self.watches.items()
+            attributes[key] is watch.value and not watch.dirty
+            for key, watch in self.watches.items()
         )
 
     def rewind(self, earlier: FieldsWatch, keys: Iterable[Any]) -> None:
@@ -306,9 +323,12 @@ class FieldsWatch(ValueWatch):
             return False
         if key in self.watches:
             return True
-        return may_set(self.value, key) and not (
-            is_module(self.value) and not self._weights and key in self.value._modules
+        if not may_set(self.value, key):
+            return False
+        is_excluded_submodule = (
+            is_module(self.value) and not self._includes_weights and key in self.value._modules
         )
+        return not is_excluded_submodule
 
     @property
     def by_field(self) -> bool:
@@ -321,9 +341,9 @@ class FieldsWatch(ValueWatch):
         return True
 
     def changed(self) -> bool:
-        now = self.fields()
-        return list(now) != list(self.watches) or any(
-            now[key] is not watch.value or watch.changed() for key, watch in self.watches.items()
+        fields = self.fields()
+        return list(fields) != list(self.watches) or any(
+            fields[key] is not watch.value or watch.changed() for key, watch in self.watches.items()
         )
 
     def save(self, saver: ValueSaver, path: str) -> ValueNode:
@@ -334,9 +354,9 @@ class FieldsWatch(ValueWatch):
 
 
 class WatchFactory:
-    """Creates watches.
+    """Creates the right watch for each value, and adds the types and functions to ``allowlist``.
 
-    An object that several attributes hold is watched at the first of them. It fills ``allowlist``.
+    An object that several attributes hold is watched at the first of them.
     """
 
     def __init__(self, known: KnownObjects, allowlist: RestoreAllowlist) -> None:
@@ -345,8 +365,11 @@ class WatchFactory:
         self.watched: set[int] = set()
 
     def watch(self, value: Any, depth: int = 0) -> ValueWatch:
+        """Return a watch for ``value``, which lies ``depth`` levels inside an attribute."""
         if isinstance(value, FUNCTIONS):
             self.allowlist.add_callable(value)
+        # These need no watch: they are constant, too deep, watched or saved elsewhere, or not
+        # state.
         if (
             type(value) in SCALARS
             or depth > MAX_DEPTH
@@ -359,13 +382,11 @@ class WatchFactory:
         if isinstance(value, np.ndarray):
             return _ArrayWatch(value)
         if is_torch_tensor(value):
-            return (
-                ValueWatch(value)
-                if type(value).__name__.startswith("Uninitialized")
-                else _TensorWatch(value)
-            )
+            is_lazy_weight = type(value).__name__.startswith("Uninitialized")
+            return ValueWatch(value) if is_lazy_weight else _TensorWatch(value)
         if isinstance(value, CONTAINERS):
-            return self._container(value, depth)
+            return self._watch_container(value, depth)
+        # DeepSpeed's ZeRO-3 gives ``ds_id`` to the modules that it shards.
         if isinstance_by_name(value, *SHARDED) or (is_module(value) and "ds_id" in vars(value)):
             return self.watch_sharded(value, depth)
         if variables_of(value) is not None:
@@ -381,26 +402,30 @@ class WatchFactory:
         """Return the watch for a sharded model. Only a subclass that knows PyTorch can save one."""
         return OpaqueWatch(model)
 
-    def _container(self, value: Any, depth: int) -> ValueWatch:
+    def _watch_container(self, value: Any, depth: int) -> ValueWatch:
+        """Watch a short container item by item where that is possible, and any other as a whole."""
         self.allowlist.add_type(type(value))
         if isinstance(value, defaultdict) and isinstance(value.default_factory, FUNCTIONS):
             self.allowlist.add_callable(value.default_factory)
         items = value.values() if isinstance(value, dict) else value
         first = next(iter(items), None)
-        short = len(value) <= (WATCHED_ARRAYS if is_array(first, type(first)) else WATCHED_ITEMS)
-        if short and isinstance(value, dict) and value and {str, int}.issuperset(map(type, value)):
-            return FieldsWatch(value, self, depth)
-        if short and isinstance(value, list | tuple) and not SCALARS.issuperset(map(type, value)):
-            return FieldsWatch(value, self, depth)
-        sample = (
-            items
-            if short
-            else islice(
-                items, 0, COMPARED_ITEMS, min(len(value), COMPARED_ITEMS) // SAMPLED_ITEMS | 1
+        max_items = WATCHED_ARRAYS if is_array(first, type(first)) else WATCHED_ITEMS
+        if len(value) <= max_items:
+            has_simple_keys = (
+                isinstance(value, dict) and value and {str, int}.issuperset(map(type, value))
             )
-        )
-        if not short or type(value) not in (tuple, frozenset):
-            return ContainerWatch(
-                value, [self.watch(item, depth + 1) for item in sample if type(item) not in SCALARS]
+            is_list_of_objects = isinstance(value, list | tuple) and not SCALARS.issuperset(
+                map(type, value)
             )
-        return ValueWatch(value)
+            if has_simple_keys or is_list_of_objects:
+                return FieldsWatch(value, self, depth)
+            if type(value) in (tuple, frozenset):  # it cannot change in place
+                return ValueWatch(value)
+            watched_items = items
+        else:
+            stride = min(len(value), COMPARED_ITEMS) // SAMPLED_ITEMS | 1  # an odd number
+            watched_items = islice(items, 0, COMPARED_ITEMS, stride)
+        item_watches = [
+            self.watch(item, depth + 1) for item in watched_items if type(item) not in SCALARS
+        ]
+        return ContainerWatch(value, item_watches)

@@ -46,7 +46,7 @@ from keepstep.state.tree import MAPPINGS, StateError, are_scalars, flatten_tree
 from keepstep.verification.selection import MAJOR_ARRAYS, choose_arrays, select_from_state
 from keepstep.verification.sketch import LeafSelector, ReadingKind, SelectedLeaves
 
-STALE = (
+STALE_ARRAYS_WARNING = (
     "The arrays of {names} are still those passed to run.restore, "
     "so a restart would lose their updates. "
     "Pass the newest ones to each step, even if they are frozen: run.step({arguments})"
@@ -77,14 +77,15 @@ class JaxAdapter(PlainAdapter):
     def __init__(self) -> None:
         self.store = jax_group.CoordinationStore() if jax_group.has_joined() else None
         # Weak references to each part's arrays, until the first step.
-        self._initial: dict[str, list[Callable[[], Any]]] = {}
+        self._initial_arrays: dict[str, list[Callable[[], Any]]] = {}
         # Each part, and its arrays after the last step.
-        self._finished: list[tuple[Any, list[Callable[[], Any]]]] = []
+        self._arrays_at_last_step: list[tuple[Any, list[Callable[[], Any]]]] = []
         self._resumed = False
-        # Of the parts that are lists, as the script has built them.
-        self._lengths: dict[str, int] = {}
-        self._growing: set[str] = set()  # parts that are saved whole
-        self._by_leaves: set[str] = set()  # except for these; see ``_needs_leaves``
+        # The length of each part that is a list, as the script has built it.
+        self._initial_list_lengths: dict[str, int] = {}
+        # Parts that may grow, such as a history, are saved whole instead of by their leaves.
+        self._growing_parts: set[str] = set()
+        self._growing_parts_saved_by_leaves: set[str] = set()  # see ``_needs_leaves``
 
     @classmethod
     def join(cls, environment: RankConfig) -> JaxAdapter:
@@ -104,66 +105,77 @@ class JaxAdapter(PlainAdapter):
 
     def begin(self, parts: dict[str, Any]) -> None:
         super().begin(parts)
-        self._lengths = {name: len(part) for name, part in parts.items() if type(part) is list}
-        self._growing = {name for name, part in parts.items() if not _is_pytree(part)}
-        if not self._finished:  # called by ``restore``
+        self._initial_list_lengths = {
+            name: len(part) for name, part in parts.items() if type(part) is list
+        }
+        self._growing_parts = {name for name, part in parts.items() if not _is_pytree(part)}
+        if not self._arrays_at_last_step:  # called by ``restore``
             jax_group.connect_devices()
-            self._initial = {name: _references(part) for name, part in parts.items()}
+            self._initial_arrays = {name: _make_array_refs(part) for name, part in parts.items()}
 
-    def _grows(self, name: str, part: Any) -> bool:
-        if type(part) is list and len(part) != self._lengths.get(name, len(part)):
-            self._growing.add(name)
-        return name in self._growing
+    def _is_growing(self, name: str, part: Any) -> bool:
+        """Return whether the part may grow. A list counts as such once its length has changed."""
+        if type(part) is list and len(part) != self._initial_list_lengths.get(name, len(part)):
+            self._growing_parts.add(name)
+        return name in self._growing_parts
 
-    def _pytrees(self, parts: dict[str, Any]) -> dict[str, Any]:
+    def _select_pytrees(self, parts: dict[str, Any]) -> dict[str, Any]:
         """Return the parts that are saved by their leaves.
 
-        A part that grows would not fit the script's new one.
+        A growing part is saved whole, because its leaves would not fit the script's new one.
         """
-        whole = {name for name, part in parts.items() if self._grows(name, part)} - self._by_leaves
+        growing = {name for name, part in parts.items() if self._is_growing(name, part)}
+        saved_whole = growing - self._growing_parts_saved_by_leaves
         return {
-            name: part for name, part in parts.items() if name not in whole and _is_pytree(part)
+            name: part
+            for name, part in parts.items()
+            if name not in saved_whole and _is_pytree(part)
         }
 
     def wait_for_step(
         self, parts: dict[str, Any], passed: Collection[str]
     ) -> tuple[EventReason, str] | None:
-        watched = [
+        """Wait until the parts' arrays are computed.
+
+        After the first step, return a warning if the parts were not updated, or if the ranks do not
+        train together. ``passed`` names the arguments of ``run.step``.
+        """
+        self._wait_for_arrays(parts)
+        initial_arrays = self._initial_arrays
+        self._initial_arrays = {}
+        if not initial_arrays:  # this is not the first step
+            return None
+        stale_names = _find_stale_parts(parts, initial_arrays, passed)
+        if stale_names:
+            arguments = ", ".join(f"{name}={name}" for name in stale_names)
+            warning = STALE_ARRAYS_WARNING.format(names=", ".join(stale_names), arguments=arguments)
+            return EventReason.STATE_NOT_SAVED, warning
+        if _trains_alone(parts):
+            return EventReason.RANKS_NOT_JOINED, NOT_JOINED
+        difference = self._compare_copies(parts)
+        if difference:
+            return EventReason.RANKS_NOT_JOINED, difference
+        return None
+
+    def _wait_for_arrays(self, parts: dict[str, Any]) -> None:
+        """Remember the parts' arrays after this step, and wait until they are ready."""
+        watched_parts = [
             part
             for name, part in parts.items()
-            if not (self._grows(name, part) and _has_long_list(part))
+            if not (self._is_growing(name, part) and _has_long_list(part))  # skip long histories
         ]
-        self._finished = [(part, _references(part)) for part in watched]
-        for _, references in self._finished:
+        self._arrays_at_last_step = [(part, _make_array_refs(part)) for part in watched_parts]
+        for _, references in self._arrays_at_last_step:
             for reference in references:
                 array = reference()
                 if array is not None and not array.is_deleted():
                     array.block_until_ready()
-        initial = self._initial
-        self._initial = {}
-        stale = [
-            name for name, references in initial.items() if _still_has(parts[name], references)
-        ]
-        if len(stale) < len(initial):  # something trains, so the rest may be frozen
-            stale = [
-                name for name in stale if name not in passed and not _changes_in_place(parts[name])
-            ]
-        names = [name for name in stale if initial[name]]
-        if names:
-            arguments = ", ".join(f"{name}={name}" for name in names)
-            return EventReason.STATE_NOT_SAVED, STALE.format(
-                names=", ".join(names), arguments=arguments
-            )
-        if initial and (
-            text := NOT_JOINED if _trains_alone(parts) else self._compare_copies(parts)
-        ):
-            return EventReason.RANKS_NOT_JOINED, text
-        return None
 
     def _compare_copies(self, parts: dict[str, Any]) -> str | None:
-        """Return a warning if a replicated array differs from that of a neighbor.
+        """Return a warning if a replicated array differs from its copy on a neighboring rank.
 
-        Of two ranks the later one notices, so neither waits.
+        Each rank publishes fingerprints, and reads those that its neighbors have published so far.
+        So the later of two ranks notices a difference, and neither waits.
         """
         if self.store is None or self._resumed:
             return None
@@ -171,19 +183,22 @@ class JaxAdapter(PlainAdapter):
             name + path: leaf
             for name, part in parts.items()
             if _is_pytree(part)
-            for path, leaf in _leaves(part).items()
+            for path, leaf in _get_leaves_by_path(part).items()
         }
-        ours = {
+        own_fingerprints = {
             path: fingerprint_replica(leaf)
             for path, leaf in leaves.items()
             if _is_live_replica(leaf)
         }
         rank = jax.process_index()
-        self.store.set(f"keepstep/copies/{rank}", json.dumps(ours))
+        self.store.set(f"keepstep/copies/{rank}", json.dumps(own_fingerprints))
         for other in (rank - 1, rank + 1):
-            theirs = json.loads(self.store.compare_set(f"keepstep/copies/{other}", "{}", "{}"))
-            for path, value in ours.items():
-                if abs(value - theirs.get(path, value)) > ROUNDING * value:
+            # This ``compare_set`` only reads, and gives "{}" if the key is not there yet.
+            other_fingerprints = json.loads(
+                self.store.compare_set(f"keepstep/copies/{other}", "{}", "{}")
+            )
+            for path, value in own_fingerprints.items():
+                if abs(value - other_fingerprints.get(path, value)) > ROUNDING * value:
                     return COPIES_DIFFER.format(path=path, rank=rank, other=other)
         return None
 
@@ -192,22 +207,28 @@ class JaxAdapter(PlainAdapter):
 
     def changed_since_step(self) -> bool:
         """Whether the next step has donated an array, or replaced one inside a part."""
-        return not all(_still_has(part, references) for part, references in self._finished)
+        return not all(
+            _has_same_arrays(part, references) for part, references in self._arrays_at_last_step
+        )
 
     def settings(self, parts: dict[str, Any]) -> JaxHyperparameters:
         return JaxHyperparameters(
-            parts, lambda part: _leaves(part) if _is_pytree(part) else {}, _with_nodes
+            parts,
+            lambda part: _get_leaves_by_path(part) if _is_pytree(part) else {},
+            _replace_leaves,
         )
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], RankLocalState]:
-        trees = {name: _leaves(part) for name, part in self._pytrees(parts).items()}
-        shared, own = super().capture(
-            {name: part for name, part in parts.items() if name not in trees}
-        )
+        """Return the arrays that are replicated on all ranks, and the rest as this rank's state."""
+        trees = {
+            name: _get_leaves_by_path(part) for name, part in self._select_pytrees(parts).items()
+        }
+        other_parts = {name: part for name, part in parts.items() if name not in trees}
+        shared, own = super().capture(other_parts)
         for name, state in own.parts.items():
             if _is_pytree(parts[name]) and _needs_leaves(parts[name], state):
-                self._by_leaves.add(name)
-                trees[name] = _leaves(parts[name])
+                self._growing_parts_saved_by_leaves.add(name)
+                trees[name] = _get_leaves_by_path(parts[name])
         for name, leaves in trees.items():
             shared[name] = {}
             own.parts[name] = {}
@@ -216,9 +237,9 @@ class JaxAdapter(PlainAdapter):
                     own.parts[name][path] = pack_sequences(leaf, to_node)
                     continue
                 try:
-                    (shared if is_on_all_ranks(leaf.sharding) else own.parts)[name][path] = (
-                        array_to_node(leaf)
-                    )
+                    node = array_to_node(leaf)
+                    destination = shared if is_on_all_ranks(leaf.sharding) else own.parts
+                    destination[name][path] = node
                 except StateError as error:
                     raise StateError(f"state at {name}{path}: {error}") from None
         return shared, own
@@ -231,44 +252,41 @@ class JaxAdapter(PlainAdapter):
         NNX objects are changed in place. Raises StateError naming the leaf.
         """
         self._resumed = True
-        meshes = _meshes([parts[name] for name in shared])
+        meshes = _find_meshes([parts[name] for name in shared])
         trees = {
             name: _restore_part(name, parts[name], shared[name] | own.parts[name], meshes)
             for name in shared
         }
-        return (
-            parts
-            | trees
-            | super().apply(
-                {name: part for name, part in parts.items() if name not in trees}, {}, own
-            )
-        )
+        other_parts = {name: part for name, part in parts.items() if name not in trees}
+        return parts | trees | super().apply(other_parts, shared={}, own=own)
 
     def structure(self, parts: dict[str, Any]) -> dict[str, dict[str, Any]]:
-        trees = {name: _leaves(part) for name, part in self._pytrees(parts).items()}
+        trees = {
+            name: _get_leaves_by_path(part) for name, part in self._select_pytrees(parts).items()
+        }
         return {
             name: {path: getattr(leaf, "shape", ()) for path, leaf in leaves.items()}
             for name, leaves in trees.items()
         }
 
     def choose_samples(self, name: str, part: Any) -> LeafSelector | None:
-        if self._grows(name, part) or not _is_pytree(part):
+        """Choose some arrays of a pytree once, and return a function that picks them again."""
+        if self._is_growing(name, part) or not _is_pytree(part):
             return None
-        found = jax.tree.leaves_with_path(_unwrap_nnx(part))
-        arrays = {index: leaf for index, (_, leaf) in enumerate(found) if is_array(leaf)}
-        chosen = choose_arrays(arrays, ReadingKind.ARRAY, 2 * MAJOR_ARRAYS)
-        paths = {index: f"/{jax.tree_util.keystr(found[index][0])}" for index in chosen}
-        count = len(found)
+        leaves_with_path = jax.tree.leaves_with_path(_unwrap_nnx(part))
+        arrays = {index: leaf for index, (_, leaf) in enumerate(leaves_with_path) if is_array(leaf)}
+        kind_by_index = choose_arrays(arrays, ReadingKind.ARRAY, 2 * MAJOR_ARRAYS)
+        key_paths = [key_path for key_path, _ in leaves_with_path]
+        paths = {index: f"/{jax.tree_util.keystr(key_paths[index])}" for index in kind_by_index}
+        leaf_count = len(leaves_with_path)
 
         def select(tree: Any) -> SelectedLeaves:
-            if self._grows(name, tree):
+            if self._is_growing(name, tree):
                 return select_from_state(tree)
             leaves = jax.tree.leaves(_unwrap_nnx(tree))
-            return (
-                [(paths[index], kind, leaves[index]) for index, kind in chosen.items()]
-                if len(leaves) == count
-                else []
-            )
+            if len(leaves) != leaf_count:  # the positions no longer mean the same arrays
+                return []
+            return [(paths[index], kind, leaves[index]) for index, kind in kind_by_index.items()]
 
         return select
 
@@ -288,10 +306,15 @@ class JaxAdapter(PlainAdapter):
         )
 
     def communicates(self) -> bool:
-        spans = [
-            len(array.sharding.device_set) for part, _ in self._finished for array in _arrays(part)
+        """Return whether there are several ranks, or an array spans several devices."""
+        devices_per_array = [
+            len(array.sharding.device_set)
+            for part, _ in self._arrays_at_last_step
+            for array in _list_arrays(part)
         ]
-        return bool(jax.process_count() > 1 or max(spans, default=jax.device_count()) > 1)
+        return bool(
+            jax.process_count() > 1 or max(devices_per_array, default=jax.device_count()) > 1
+        )
 
     def trace_operations(
         self, folder: Path, stop: Callable[[], None]
@@ -305,20 +328,43 @@ class JaxAdapter(PlainAdapter):
         return measurements.read_trace_events(file)
 
 
-def _trains_alone(parts: dict[str, Any]) -> bool:
-    """Whether this is the first of several ranks, and all its arrays are on one device.
+def _find_stale_parts(
+    parts: dict[str, Any],
+    initial_arrays: dict[str, list[Callable[[], Any]]],
+    passed: Collection[str],
+) -> list[str]:
+    """Return the names of the parts whose updates do not seem to reach us after the first step.
 
-    Results of ``pmap`` have another sharding.
+    They still hold ``initial_arrays``, the weak references that ``run.restore`` has taken.
     """
-    alone = {
+    unchanged = [
+        name
+        for name, references in initial_arrays.items()
+        if _has_same_arrays(parts[name], references)
+    ]
+    if len(unchanged) < len(initial_arrays):
+        # Something trains, so a part whose updates we would see may just be frozen.
+        unchanged = [
+            name for name in unchanged if name not in passed and not _changes_in_place(parts[name])
+        ]
+    return [name for name in unchanged if initial_arrays[name]]
+
+
+def _trains_alone(parts: dict[str, Any]) -> bool:
+    """Return whether this is rank 0 of several, and each of its arrays is on a single device.
+
+    The results of ``pmap`` do not count as such, because they have another type of sharding.
+    """
+    is_on_single_device = {
         isinstance(array.sharding, jax.sharding.SingleDeviceSharding)
         for part in parts.values()
-        for array in _arrays(part)
+        for array in _list_arrays(part)
     }
-    return alone == {True} and jax.process_count() > 1 and jax.process_index() == 0
+    return is_on_single_device == {True} and jax.process_count() > 1 and jax.process_index() == 0
 
 
 def _is_live_replica(leaf: Any) -> bool:
+    """Return whether it is an array that all ranks hold whole, and that was not donated."""
     return isinstance(leaf, jax.Array) and not leaf.is_deleted() and is_on_all_ranks(leaf.sharding)
 
 
@@ -327,6 +373,7 @@ def _is_nnx(node: Any) -> bool:
 
 
 def _changes_in_place(part: Any) -> bool:
+    """Return whether the part consists only of Flax NNX objects, which are updated in place."""
     return all(map(_is_nnx, jax.tree.leaves(part, is_leaf=_is_nnx)))
 
 
@@ -351,7 +398,7 @@ def _needs_leaves(part: Any, whole_state: Any) -> bool:
     except StateError:
         return True
     return jax.device_count() > 1 and any(
-        array.ndim and array.sharding.num_devices > 1 for array in _arrays(part)
+        array.ndim and array.sharding.num_devices > 1 for array in _list_arrays(part)
     )
 
 
@@ -362,6 +409,7 @@ def _has_long_list(node: Any) -> bool:
 
 
 def _holds_arrays(node: Any) -> bool:
+    """Return whether an array or an NNX object lies anywhere in the tree."""
     if type(node) in (list, *MAPPINGS.values()):
         items = list(node.values()) if isinstance(node, dict) else node
         return not are_scalars(items) and any(map(_holds_arrays, items))
@@ -381,72 +429,79 @@ def _unwrap_nnx(part: Any) -> Any:
     )
 
 
-def _leaves(part: Any) -> dict[str, Any]:
+def _get_leaves_by_path(part: Any) -> dict[str, Any]:
     """Return the leaves by path, except for functions."""
-    found = jax.tree.leaves_with_path(_unwrap_nnx(part))
-    return {
-        jax.tree_util.keystr(path): leaf
-        for path, leaf in found
-        if not (callable(leaf) and inspect.isroutine(inspect.unwrap(leaf)))
-    }
+    leaves = {}
+    for path, leaf in jax.tree.leaves_with_path(_unwrap_nnx(part)):
+        is_function = callable(leaf) and inspect.isroutine(inspect.unwrap(leaf))
+        if not is_function:
+            leaves[jax.tree_util.keystr(path)] = leaf
+    return leaves
 
 
-def _arrays(part: Any) -> list[Any]:
-    return (
-        [leaf for leaf in jax.tree.leaves(_unwrap_nnx(part)) if isinstance(leaf, jax.Array)]
-        if _is_pytree(part)
-        else []
-    )
+def _list_arrays(part: Any) -> list[jax.Array]:
+    if not _is_pytree(part):
+        return []
+    return [leaf for leaf in jax.tree.leaves(_unwrap_nnx(part)) if isinstance(leaf, jax.Array)]
 
 
-def _references(part: Any) -> list[Callable[[], Any]]:
-    return [weakref.ref(array) for array in _arrays(part)]
+def _make_array_refs(part: Any) -> list[Callable[[], Any]]:
+    return [weakref.ref(array) for array in _list_arrays(part)]
 
 
-def _still_has(part: Any, references: Sequence[Callable[[], Any]]) -> bool:
-    return [id(array) for array in _arrays(part) if not array.is_deleted()] == [
-        id(reference()) for reference in references
-    ]
+def _has_same_arrays(part: Any, references: Sequence[Callable[[], Any]]) -> bool:
+    """Return whether the part holds exactly the weakly referenced arrays, and none was donated."""
+    live_ids = [id(array) for array in _list_arrays(part) if not array.is_deleted()]
+    return live_ids == [id(reference()) for reference in references]
 
 
-def _meshes(parts: Sequence[Any]) -> list[Any]:
-    found = [
+def _find_meshes(parts: Sequence[Any]) -> list[jax.sharding.Mesh]:
+    """Return the distinct meshes of the parts' arrays, and then JAX's current mesh."""
+    candidates = [
         getattr(getattr(leaf, "sharding", None), "mesh", None)
         for leaf in jax.tree.leaves(_unwrap_nnx(parts))
     ]
     if hasattr(jax.sharding, "get_mesh"):
-        found.append(jax.sharding.get_mesh())
-    return [mesh for mesh in dict.fromkeys(found) if isinstance(mesh, jax.sharding.Mesh)]
+        candidates.append(jax.sharding.get_mesh())
+    return [mesh for mesh in dict.fromkeys(candidates) if isinstance(mesh, jax.sharding.Mesh)]
 
 
-def _with_nodes(name: str, part: Any, nodes: dict[str, Any]) -> Any:
-    return _restore_part(name, part, _leaves(part) | nodes, _meshes([part]))
+def _replace_leaves(name: str, part: Any, nodes: dict[str, Any]) -> Any:
+    """Return the part with the leaves at the paths of ``nodes`` rebuilt from those nodes."""
+    return _restore_part(name, part, _get_leaves_by_path(part) | nodes, _find_meshes([part]))
 
 
-def _restore_part(name: str, part: Any, saved: dict[str, Any], meshes: Sequence[Any]) -> Any:
+def _restore_part(
+    name: str, part: Any, saved: dict[str, Any], meshes: Sequence[jax.sharding.Mesh]
+) -> Any:
+    """Return a tree like ``part``, with the leaves that ``saved`` has by path.
+
+    NNX objects in it are updated in place. Raises StateError if the leaves do not fit.
+    """
     remedy = "Create the state the same way before run.restore"
-    odd = sorted(_leaves(part).keys() ^ saved.keys())
-    if odd:
-        raise StateError(
-            f"restore: {name}{odd[0]} is only in the {'saved' if odd[0] in saved else 'new'} "
-            f"state. {remedy}"
-        )
+    unmatched_paths = sorted(_get_leaves_by_path(part).keys() ^ saved.keys())
+    if unmatched_paths:
+        first_path = unmatched_paths[0]
+        side = "saved" if first_path in saved else "new"
+        raise StateError(f"restore: {name}{first_path} is only in the {side} state. {remedy}")
 
-    def leaf(keys: Any, like: Any) -> Any:
-        node = saved.get(path := jax.tree_util.keystr(keys), like)
+    def restore_leaf(key_path: Any, new_leaf: Any) -> Any:
+        path = jax.tree_util.keystr(key_path)
+        node = saved.get(path, new_leaf)  # functions are not saved
         try:
-            if isinstance(node, dict) and DEQUE in node:
+            if not isinstance(node, dict):
+                return load_tree(node)
+            if DEQUE in node:
                 return unpack_sequences(load_tree(node), from_node)
-            return node_to_array(node, like, meshes) if isinstance(node, dict) else load_tree(node)
+            return node_to_array(node, new_leaf, meshes)
         except (StateError, ValueError) as error:
             raise StateError(f"restore: {name}{path}: {error}. {remedy}") from error
 
-    def merge(old: Any, new: Any) -> Any:
+    def update_nnx_in_place(old: Any, new: Any) -> Any:
         if not _is_nnx(old):
             return new
         sys.modules["flax.nnx"].update(old, new)
         return old
 
-    return jax.tree.map(
-        merge, part, jax.tree.map_with_path(leaf, _unwrap_nnx(part)), is_leaf=_is_nnx
-    )
+    restored = jax.tree.map_with_path(restore_leaf, _unwrap_nnx(part))
+    return jax.tree.map(update_nnx_in_place, part, restored, is_leaf=_is_nnx)

@@ -28,12 +28,12 @@ from keepstep.state.shards import (
 )
 from keepstep.state.tree import StateError
 
-SAMPLED = 1024
+SAMPLED_VALUES = 1024
 _HAS_AXIS_TYPES = hasattr(jax.sharding, "AxisType")
 
 
 @lru_cache(maxsize=4096)
-def is_on_all_ranks(sharding: Any) -> bool:
+def is_on_all_ranks(sharding: jax.sharding.Sharding) -> bool:
     """Whether every rank holds the whole array, and JAX assumes that these copies are equal."""
     return bool(
         sharding.is_fully_replicated
@@ -41,16 +41,18 @@ def is_on_all_ranks(sharding: Any) -> bool:
     )
 
 
-def fingerprint_replica(array: Any) -> float:
+def fingerprint_replica(array: jax.Array) -> float:
     """Return a number that differs if this rank's copy of a replicated array has other values.
 
-    It looks at about SAMPLED of them.
+    It looks at about SAMPLED_VALUES of them.
     """
     values = array_to_node(array)["data"].ravel()
-    return float(np.abs(values[:: values.size // SAMPLED | 1].astype(np.complex128)).sum())
+    stride = values.size // SAMPLED_VALUES | 1  # an odd number
+    sample = values[::stride].astype(np.complex128)  # a type that takes all others
+    return float(np.abs(sample).sum())
 
 
-def array_to_node(array: Any) -> dict[str, Any]:
+def array_to_node(array: jax.Array) -> dict[str, Any]:
     """Return the node of an array.
 
     On CPUs its data is a view, so drop it before the next step donates the array. Raises
@@ -61,16 +63,19 @@ def array_to_node(array: Any) -> dict[str, Any]:
             "this array was donated or deleted. "
             "Pass the newest state to each step, as in run.step(state=state)"
         )
-    key = None
+    key_impl = None
     if jax.dtypes.issubdtype(array.dtype, jax.dtypes.prng_key):
-        key = str(jax.random.key_impl(array))
+        key_impl = str(jax.random.key_impl(array))
         array = jax.random.key_data(array)
-    description = _describe(array.sharding, array.dtype, array.committed, array.weak_type, key)
+    description = _describe_array(
+        array.sharding, array.dtype, array.committed, array.weak_type, key_impl
+    )
     if array.is_fully_replicated and array.sharding.addressable_devices:
         return {ARRAY: description, "data": np.asarray(array)}
-    # One of each set of replicas.
+    # Replicas have the same offset, so this keeps one of each.
     shards = {
-        _box(shard.index, array.shape).offset: shard.data for shard in array.addressable_shards
+        _index_to_box(shard.index, array.shape).offset: shard.data
+        for shard in array.addressable_shards
     }
     pieces = [[list(offset), np.asarray(data)] for offset, data in shards.items()]
     return {
@@ -80,29 +85,44 @@ def array_to_node(array: Any) -> dict[str, Any]:
 
 
 @lru_cache(maxsize=4096)
-def _describe(sharding: Any, dtype: Any, committed: bool, weak: bool, key: str | None) -> str:
-    facts = {
+def _describe_array(
+    sharding: jax.sharding.Sharding,
+    dtype: np.dtype[Any],
+    committed: bool,
+    weak_type: bool,
+    key_impl: str | None,
+) -> str:
+    """Return JSON with an array's type and sharding. Raises StateError for partial sums.
+
+    ``key_impl`` names the generator if the array is a random key.
+    """
+    description = {
         "dtype": dtype.name,
         "committed": committed,
-        "weak": weak,
-        "key": key,
+        "weak": weak_type,
+        "key": key_impl,
         "memory": sharding.memory_kind,
     }
-    facts["device_count"] = jax.device_count()
+    description["device_count"] = jax.device_count()
     if isinstance(sharding, NamedSharding):
         if getattr(sharding.spec, "unreduced", None):
             raise StateError(
                 "this array holds partial sums, which cannot be saved. Call jax.reshard on it first"
             )
         mesh = sharding.mesh
-        position = {device: i for i, device in enumerate(jax.devices())}
-        order = [position.get(device) for device in mesh.devices.flat]
-        facts |= {"spec": list(sharding.spec), "axes": dict(mesh.shape), "types": _axis_types(mesh)}
-        facts["order"] = None if order == list(position.values()) else order
-    return json.dumps(facts)
+        position_by_device = {device: i for i, device in enumerate(jax.devices())}
+        order = [position_by_device.get(device) for device in mesh.devices.flat]
+        description |= {
+            "spec": list(sharding.spec),
+            "axes": dict(mesh.shape),
+            "types": _axis_types(mesh),
+        }
+        # None stands for all devices in JAX's own order.
+        description["order"] = None if order == list(position_by_device.values()) else order
+    return json.dumps(description)
 
 
-def _axis_types(mesh: Any) -> list[str]:
+def _axis_types(mesh: Mesh | jax.sharding.AbstractMesh) -> list[str]:
     return (
         [kind.name for kind in mesh.axis_types]
         if _HAS_AXIS_TYPES
@@ -110,39 +130,40 @@ def _axis_types(mesh: Any) -> list[str]:
     )
 
 
-def node_to_array(node: dict[str, Any], like: Any, meshes: Sequence[Any]) -> Any:
+def node_to_array(node: dict[str, Any], like: Any, meshes: Sequence[Mesh]) -> jax.Array:
     """Rebuild an array.
 
     ``like`` is the script's value in its place, and ``meshes`` are those of the script's state.
     Raises StateError.
     """
-    facts = json.loads(node[ARRAY])
+    description = json.loads(node[ARRAY])
     data = node["data"]
-    if not is_sharded_node(data):
+    if not is_sharded_node(data):  # treat a whole array as a single shard
         data = make_sharded_node(data.shape, [], (0,) * data.ndim, data)
     shape = tuple(data[SHARDED])
-    dtype = np.dtype(facts["dtype"])
-    saved_shape = shape[:-1] if facts["key"] else shape
+    dtype = np.dtype(description["dtype"])
+    # The data of a random key has one more axis than the key.
+    saved_shape = shape[:-1] if description["key"] else shape
     if like is not None and np.shape(like) != saved_shape:
         raise StateError(f"it has the shape {np.shape(like)}, but was saved with {saved_shape}")
     if jax.dtypes.canonicalize_dtype(dtype) != dtype:
         raise StateError(f"it was saved as {dtype}, which needs jax_enable_x64")
-    sharding = _choose_sharding(facts, getattr(like, "sharding", None), meshes)
+    sharding = _choose_sharding(description, getattr(like, "sharding", None), meshes)
     indices = sharding.addressable_devices_indices_map(shape)
-    wanted = [_box(index, shape) for index in indices.values()]
+    local_boxes = [_index_to_box(index, shape) for index in indices.values()]
     with ReadBatch() as reads:
-        pieces = [read_box(reads, data, box, np.empty(box.shape, dtype)) for box in wanted]
+        pieces = [read_box(reads, data, box, np.empty(box.shape, dtype)) for box in local_boxes]
     # JAX's public functions cannot create a weakly typed array, and ``device_put`` compares the
     # values of all ranks.
-    kind = jax._src.core.ShapedArray(shape, dtype, weak_type=facts["weak"])
+    abstract_value = jax._src.core.ShapedArray(shape, dtype, weak_type=description["weak"])
     # In early versions, a type has no sharding.
     if hasattr(jax._src.core, "update_aval_with_sharding"):
-        kind = jax._src.core.update_aval_with_sharding(kind, sharding)
-    committed = facts["committed"] or sharding.num_devices > 1
+        abstract_value = jax._src.core.update_aval_with_sharding(abstract_value, sharding)
+    committed = description["committed"] or sharding.num_devices > 1
     array = jax._src.interpreters.pxla.batched_device_put(
-        kind, sharding, pieces, list(indices), committed=committed
+        abstract_value, sharding, pieces, list(indices), committed=committed
     )
-    return jax.random.wrap_key_data(array, impl=facts["key"]) if facts["key"] else array
+    return jax.random.wrap_key_data(array, impl=description["key"]) if description["key"] else array
 
 
 def to_node(value: Any) -> Any:
@@ -155,54 +176,59 @@ def from_node(node: dict[str, Any]) -> Any:
     return node_to_array(node, None, ()) if ARRAY in node else node
 
 
-def _choose_sharding(facts: dict[str, Any], given: Any, meshes: Sequence[Any]) -> Any:
-    """Return the saved sharding, because a step may have changed the ``given`` one.
+def _choose_sharding(
+    description: dict[str, Any],
+    new_sharding: jax.sharding.Sharding | None,
+    meshes: Sequence[Mesh],
+) -> jax.sharding.Sharding:
+    """Return the sharding for a restored array. ``description`` is from ``_describe_array``.
 
-    With another number of devices, prefer ``given``.
+    The saved sharding wins over ``new_sharding``, that of the script's new array, because a step
+    may have changed it. With another number of devices, prefer ``new_sharding``.
     """
-    if isinstance(given, NamedSharding) and not isinstance(given.mesh, Mesh):  # from jax.eval_shape
-        given = None
-    if isinstance(given, NamedSharding):
-        if facts["device_count"] != jax.device_count():
-            return given
-        meshes = [given.mesh, *meshes]
-    if "spec" not in facts:
-        return given or SingleDeviceSharding(jax.local_devices()[0])
-    if facts["device_count"] == jax.device_count():
-        meshes = [mesh for mesh in meshes if dict(mesh.shape) == facts["axes"]]
-    mesh = next(
-        (mesh for mesh in meshes if mesh.axis_names == tuple(facts["axes"])), None
-    ) or _saved_mesh(facts)
-    spec = PartitionSpec(
-        *(tuple(axis) if isinstance(axis, list) else axis for axis in facts["spec"])
-    )
-    return NamedSharding(mesh, spec, memory_kind=facts["memory"])
+    if isinstance(new_sharding, NamedSharding):
+        if not isinstance(new_sharding.mesh, Mesh):  # an abstract one, from jax.eval_shape
+            new_sharding = None
+        elif description["device_count"] != jax.device_count():
+            return new_sharding
+        else:
+            meshes = [new_sharding.mesh, *meshes]
+    if "spec" not in description:  # it was not saved from a mesh
+        return new_sharding or SingleDeviceSharding(jax.local_devices()[0])
+    if description["device_count"] == jax.device_count():
+        meshes = [mesh for mesh in meshes if dict(mesh.shape) == description["axes"]]
+    fitting_meshes = [mesh for mesh in meshes if mesh.axis_names == tuple(description["axes"])]
+    mesh = fitting_meshes[0] if fitting_meshes else _rebuild_saved_mesh(description)
+    # JSON has turned tuples of axes into lists.
+    axes = [tuple(axis) if isinstance(axis, list) else axis for axis in description["spec"]]
+    return NamedSharding(mesh, PartitionSpec(*axes), memory_kind=description["memory"])
 
 
-def _saved_mesh(facts: dict[str, Any]) -> Any:
+def _rebuild_saved_mesh(description: dict[str, Any]) -> Mesh:
     """Rebuild the mesh. If it had all devices, its first axis adapts to their number."""
     devices = np.array(jax.devices())
-    order = facts["order"]
-    (_, *others) = facts["axes"].values()
-    if (
-        (None in order or facts["device_count"] != len(devices))
-        if order
-        else len(devices) % math.prod(others)
-    ):
+    device_order = description["order"]
+    (_, *inner_sizes) = description["axes"].values()
+    if device_order:  # it had particular devices, which must all exist again
+        fits = None not in device_order and description["device_count"] == len(devices)
+    else:
+        fits = len(devices) % math.prod(inner_sizes) == 0
+    if not fits:
         raise StateError(
-            f"its mesh {facts['axes']} does not fit the job's {len(devices)} devices, "
+            f"its mesh {description['axes']} does not fit the job's {len(devices)} devices, "
             "and the new state is on no such mesh"
         )
-    grid = (devices[order] if order else devices).reshape(-1, *others)
+    grid = (devices[device_order] if device_order else devices).reshape(-1, *inner_sizes)
     if not _HAS_AXIS_TYPES:
-        return Mesh(grid, tuple(facts["axes"]))
+        return Mesh(grid, tuple(description["axes"]))
     return Mesh(
         grid,
-        tuple(facts["axes"]),
-        axis_types=tuple(jax.sharding.AxisType[name] for name in facts["types"]),
+        tuple(description["axes"]),
+        axis_types=tuple(jax.sharding.AxisType[name] for name in description["types"]),
     )
 
 
-def _box(index: Sequence[slice], shape: Sequence[int]) -> ShardBox:
+def _index_to_box(index: Sequence[slice], shape: Sequence[int]) -> ShardBox:
+    """Convert a shard's slices into its offset and shape within an array of ``shape``."""
     spans = [range(size)[part] for part, size in zip(index, shape, strict=True)]
     return ShardBox(tuple(span.start for span in spans), tuple(map(len, spans)))

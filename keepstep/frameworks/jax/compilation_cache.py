@@ -31,8 +31,7 @@ class CompilationCache:
     """
 
     def __init__(self, folder: Path, max_bytes: int = MAX_BYTES, writers: int = 1) -> None:
-        # JAX reads ``_path``.
-        self._path = folder
+        self._path = folder  # JAX reads this attribute
         self._max_bytes = max_bytes
         self._writers = writers
         # This process's share of the bytes that were free at its first write.
@@ -52,19 +51,19 @@ class CompilationCache:
         value = _checksum(value) + value
         self._path.mkdir(exist_ok=True)
         if self._bytes_left is None:
-            free = self._max_bytes
+            free_bytes = self._max_bytes
             for path in self._path.iterdir():
                 with contextlib.suppress(FileNotFoundError):  # another rank has just renamed it
-                    free -= path.stat().st_size
-            self._bytes_left = free // self._writers
+                    free_bytes -= path.stat().st_size
+            self._bytes_left = free_bytes // self._writers
         if len(value) > self._bytes_left:
             return
-        partial = self._path / f".{uuid.uuid4().hex}"
+        draft = self._path / f".{uuid.uuid4().hex}"
         try:
-            write_atomically(self._path / key, value, draft=partial)
+            write_atomically(self._path / key, value, draft=draft)
             self._bytes_left -= len(value)
         finally:
-            partial.unlink(missing_ok=True)
+            draft.unlink(missing_ok=True)
 
 
 def _checksum(value: bytes) -> bytes:
@@ -82,12 +81,11 @@ def use_job_cache() -> None:
         if path != folder:  # the script has chosen its own
             return open_cache(path)
         # On CPUs, each rank has other entries. On GPUs, all write the same ones.
-        return CompilationCache(
-            Path(path), writers=jax.process_count() if jax.default_backend() == "cpu" else 1
-        ), path
+        writers = jax.process_count() if jax.default_backend() == "cpu" else 1
+        return CompilationCache(Path(path), writers=writers), path
 
     def write(original: Any, *args: Any, **options: Any) -> None:
-        chosen = _write if jax.config.jax_compilation_cache_dir == folder else original
+        chosen = _write_on_any_rank if jax.config.jax_compilation_cache_dir == folder else original
         chosen(*args, **options)
 
     COMPILE_CACHE.wrap(jax._src.compilation_cache, get_file_cache=get_file_cache)
@@ -95,10 +93,12 @@ def use_job_cache() -> None:
     jax.config.update("jax_compilation_cache_dir", folder)
 
 
-def _write(
+def _write_on_any_rank(
     key: str, seconds: float, name: str, backend: Any, executable: Any, host_callbacks: Any = ()
 ) -> None:
-    # Their addresses are valid in this process only; newer versions bind them on loading.
+    """Stand in for JAX's ``_cache_write``, which writes a compiled program only on rank 0."""
+    # The addresses of callbacks are valid in this process only. Newer versions bind them on
+    # loading.
     if host_callbacks:
         return
     try:

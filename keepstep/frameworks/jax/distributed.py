@@ -18,6 +18,7 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -49,7 +50,8 @@ _NO_LIMITS = {
 _CPU_COLLECTIVES = "jax_cpu_collectives_implementation"
 
 
-def _state() -> Any:
+def _get_global_state() -> Any:
+    """Return JAX's private object that holds the client of its coordination service."""
     return jax._src.distributed.global_state
 
 
@@ -57,24 +59,24 @@ def has_joined() -> bool:
     """Stand in for ``jax.distributed.is_initialized``, which JAX 0.5.0 lacks."""
     if hasattr(jax.distributed, "is_initialized"):
         return bool(jax.distributed.is_initialized())
-    return _state().client is not None
+    return _get_global_state().client is not None
 
 
 def _check_version() -> None:
     JOIN.check(jax=jax)
-    JOIN.check(global_state=_state())
+    JOIN.check(global_state=_get_global_state())
 
 
 def choose_rank_gpus(local_rank: int, local_world_size: int, visible: str) -> list[int] | None:
-    """Return a rank's share of the GPUs in ``visible``, a list with commas, by position.
+    """Return the positions of a rank's share of the GPUs, or None if it gets all of them.
 
-    None means all.
+    ``visible`` lists the job's GPUs on this node, separated by commas.
     """
     if local_world_size == 1:
         return None
-    count = len(visible.split(",")) if visible else local_world_size
-    each = max(1, count // local_world_size)
-    return [(local_rank * each + i) % count for i in range(each)]
+    gpu_count = len(visible.split(",")) if visible else local_world_size
+    gpus_per_rank = max(1, gpu_count // local_world_size)
+    return [(local_rank * gpus_per_rank + i) % gpu_count for i in range(gpus_per_rank)]
 
 
 def join_ranks(**given: Any) -> None:
@@ -86,53 +88,63 @@ def join_ranks(**given: Any) -> None:
     place = environment.place
     _check_version()
     COMPILE_CACHE.attempt(use_job_cache)
-    if has_joined() or (place.world_size == 1 and "coordinator_address" not in given):
+    is_alone = place.world_size == 1 and "coordinator_address" not in given
+    if has_joined() or is_alone:
         return
+
     options: dict[str, Any] = {"num_processes": place.world_size, "process_id": place.rank}
     if "JAX_LOCAL_DEVICE_IDS" not in os.environ:
         options["local_device_ids"] = choose_rank_gpus(
             place.local_rank, place.local_world_size, listed_gpus(os.environ)
         )
-    ours = (
+    job_address = (
         os.environ.get("JAX_COORDINATOR_ADDRESS")
         or f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
     )
-    if given.get("coordinator_address", ours) == ours:
-        # By default, JAX listens on all addresses.
-        options["coordinator_address"] = options["coordinator_bind_address"] = ours
+    if given.get("coordinator_address", job_address) == job_address:
+        options["coordinator_address"] = job_address
+        options["coordinator_bind_address"] = job_address  # by default, JAX listens on all
         if place.rank > 0:
-            _wait_for_listener(ours)
+            _wait_for_listener(job_address)
+    options.update(given)
     # Slurm's variables describe the node, not this rank.
-    options |= given | {"cluster_detection_method": "deactivate"}
-    initialize = partial(type(_state()).initialize, _state())  # without our wrapper
-    if environment.shm:
-        options |= {
-            name: limit
-            for name, limit in _NO_LIMITS.items()
-            if name in inspect.signature(initialize).parameters
-        }
+    options["cluster_detection_method"] = "deactivate"
+
+    # Take the method from the class, because our wrapper is on the object.
+    initialize = partial(type(_get_global_state()).initialize, _get_global_state())
+    if environment.shm:  # an agent watches this rank, so the job's own limits apply
+        supported = inspect.signature(initialize).parameters
+        options |= {name: limit for name, limit in _NO_LIMITS.items() if name in supported}
     _configure_gloo()
     with cut_untrusted_peers("JAX's coordination service"):
         initialize(**options)
-    if threading.current_thread() is threading.main_thread():
-        # JAX's preemption service has taken SIGTERM. We cannot turn it off, because Orbax needs it.
-        signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM) or signal.SIG_DFL)
-        # JAX aborts when rank 0 dies. Python's stacks would push that reason out of the log lines
-        # by which KeepStep assigns blame.
-        signal.signal(signal.SIGABRT, signal.SIG_DFL)
+    _take_back_signals()
+
+
+def _take_back_signals() -> None:
+    """Set the handlers of SIGTERM and SIGABRT after JAX's initialization, if this thread can."""
+    if threading.current_thread() is not threading.main_thread():
+        return
+    # JAX's preemption service has taken SIGTERM. We cannot turn it off, because Orbax needs it.
+    signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM) or signal.SIG_DFL)
+    # JAX aborts when rank 0 dies. Python's stacks would push that reason out of the log lines by
+    # which KeepStep assigns blame.
+    signal.signal(signal.SIGABRT, signal.SIG_DFL)
 
 
 def _configure_gloo() -> None:
-    # The default of early versions.
+    """Use gloo for collectives on CPUs, on the first network interface in GLOO_SOCKET_IFNAME."""
+    # Early versions have no collectives on CPUs by default.
     if jax.config.values.get(_CPU_COLLECTIVES, "") in (None, "none"):
         jax.config.update(_CPU_COLLECTIVES, "gloo")
     interfaces = os.environ.get("GLOO_SOCKET_IFNAME")
     if not interfaces:
         return
 
-    def on_interface(make: Any, *args: Any, **options: Any) -> Any:
+    def on_interface(make_collectives: Any, *args: Any, **options: Any) -> Any:
         # JAX would use the address of the host name.
-        return make(*args, **{"interface": interfaces.split(",")[0]} | options)
+        options.setdefault("interface", interfaces.split(",")[0])
+        return make_collectives(*args, **options)
 
     jaxlib = sys.modules["jaxlib"]
     try:
@@ -148,7 +160,7 @@ def connect_devices() -> None:
     JAX allows 30 s for that in the first collective, too little if only one rank has to compile it.
     """
     if jax.process_count() > 1 and jax.default_backend() == "cpu":
-        _state().client.wait_at_barrier("keepstep/connect", NEVER_S * 1000)
+        _get_global_state().client.wait_at_barrier("keepstep/connect", NEVER_S * 1000)
         sync_global_devices("keepstep/connect")
 
 
@@ -165,7 +177,8 @@ def _wait_for_listener(address: str) -> None:
         time.sleep(POLL_S)
 
 
-def _initialize(initialize: Any, /, *args: Any, **options: Any) -> None:
+def _initialize_in_job(initialize: Any, /, *args: Any, **options: Any) -> None:
+    """Wrap JAX's ``initialize``: in a launched rank, fill in what the script has left out."""
     if read_environment().launched:
         given = inspect.signature(initialize).bind(*args, **options).arguments
         join_ranks(**{name: value for name, value in given.items() if value is not None})
@@ -176,21 +189,19 @@ def _initialize(initialize: Any, /, *args: Any, **options: Any) -> None:
 def _initialize_unguarded(
     mismatch: PatchMismatch, initialize: Any, /, *args: Any, **options: Any
 ) -> None:
+    """Wrap ``initialize`` of a version that our hooks do not fit: only warn, and call it."""
     JOIN.report_failure(mismatch)
     initialize(*args, **options)
 
 
-def _shutdown(shutdown: Any) -> None:
+def _shutdown_unless_failing(shutdown: Any) -> None:
     """Leave the shutdown to the exit handlers if the script is failing, as in a ``finally`` block.
 
     See ``_exit_if_failed``.
     """
     error = sys.exc_info()[1]
-    if (
-        error is None
-        or (isinstance(error, SystemExit) and not error.code)
-        or not read_environment().launched
-    ):
+    is_clean_exit = isinstance(error, SystemExit) and not error.code
+    if error is None or is_clean_exit or not read_environment().launched:
         shutdown()
 
 
@@ -201,16 +212,17 @@ class _RecordedExit(SystemExit):
 
     def __getattribute__(self, name: str) -> Any:
         value = super().__getattribute__(name)
-        # The interpreter asks, so the script has not caught it.
+        # Without a calling frame, the interpreter itself asks: the script has not caught the exit.
         if name == "code" and value and sys._getframe().f_back is None:
             exit_status.mark_failed(value if isinstance(value, int) else 1)
         return value
 
 
-def _exit(leave: Any, code: Any = None, /) -> None:
+def _exit_and_record(original_exit: Callable[[Any], None], code: Any = None, /) -> None:
+    """Wrap ``sys.exit``, so that ``_exit_if_failed`` learns of a failing exit code."""
     if code and has_joined() and threading.current_thread() is threading.main_thread():
         raise _RecordedExit(code)
-    leave(code)
+    original_exit(code)
 
 
 def _exit_if_failed() -> None:
@@ -218,7 +230,9 @@ def _exit_if_failed() -> None:
 
     It waits for the other ranks, while they wait for this one.
     """
-    code = exit_status.exit_code or int(hasattr(sys, "last_value"))
+    code = exit_status.exit_code
+    if not code and hasattr(sys, "last_value"):  # Python sets that for an uncaught exception
+        code = 1
     if code and has_joined():
         with contextlib.suppress(OSError, ValueError):
             sys.stdout.flush()
@@ -233,7 +247,7 @@ class CoordinationStore:
         self._client().key_value_set(key, value, allow_overwrite=True)
 
     def compare_set(self, key: str, expected: str, desired: str) -> bytes:
-        """Return the value, or ``expected`` if there is none."""
+        """Return the key's value, or ``expected`` if it has none. This store never writes here."""
         try:
             return bytes(self._client().key_value_try_get_bytes(key))
         except RuntimeError as error:
@@ -244,7 +258,7 @@ class CoordinationStore:
     def _client(self) -> Any:
         if not has_joined():
             raise RuntimeError("the script has called jax.distributed.shutdown")
-        return _state().client
+        return _get_global_state().client
 
 
 def install_hooks() -> None:
@@ -254,8 +268,8 @@ def install_hooks() -> None:
     except PatchMismatch as mismatch:
         JOIN.wrap(jax.distributed, initialize=partial(_initialize_unguarded, mismatch))
         return
-    JOIN.wrap(_state(), initialize=_initialize, shutdown=_shutdown)
-    JOIN.wrap(sys, exit=_exit)
+    JOIN.wrap(_get_global_state(), initialize=_initialize_in_job, shutdown=_shutdown_unless_failing)
+    JOIN.wrap(sys, exit=_exit_and_record)
     atexit.register(_exit_if_failed)  # runs after the script's handlers, and before that of JAX
 
 
@@ -270,15 +284,15 @@ def check_at_first_use() -> None:
     def checked() -> Any:
         backends = original()
         if read_gpu_assignment() is not None:
-            # Else the user has chosen, and JAX raises an error by itself.
+            # If the user has chosen the platforms, JAX raises an error by itself.
             if not jax.config.jax_platforms:
-                seen = sum(
+                gpu_count = sum(
                     backend.local_device_count()
                     for name, backend in backends.items()
                     if name != "cpu"
                 )
-                require_gpus("JAX", seen, shares=read_environment().place.local_world_size)
-            undo.close()
+                require_gpus("JAX", gpu_count, shares=read_environment().place.local_world_size)
+            undo.close()  # check only once
         return backends
 
     # ``wrap`` would swallow the error about missing GPUs.

@@ -25,9 +25,8 @@ from keepstep.state.hyperparameters import (
 class JaxHyperparameters(PartHyperparameters):
     """Applies changed hyperparameters to restored Optax state.
 
-    ``leaves_of`` returns the leaves of a part by path.
-
-    ``with_leaves(name, part, nodes)`` returns the part with some replaced.
+    ``leaves_of(part)`` returns the leaves of a part by path. ``with_leaves(name, part, nodes)``
+    returns the part with some leaves replaced.
     """
 
     def __init__(
@@ -39,12 +38,15 @@ class JaxHyperparameters(PartHyperparameters):
         super().__init__(parts)
         self._leaves_of = leaves_of
         self._with_leaves = with_leaves
-        self._records = {
-            name: {path: _read(leaf) for path, leaf in self._hyperparameters(part).items()}
+        self._script_values = {
+            name: {
+                path: _read_scalar(leaf) for path, leaf in self._find_hyperparameters(part).items()
+            }
             for name, part in parts.items()
         }
 
-    def _hyperparameters(self, part: Any) -> dict[str, Any]:
+    def _find_hyperparameters(self, part: Any) -> dict[str, jax.Array]:
+        """Return the scalars that ``optax.inject_hyperparams`` keeps in the part, by path."""
         named = {
             path: leaf
             for path, leaf in self._leaves_of(part).items()
@@ -57,36 +59,37 @@ class JaxHyperparameters(PartHyperparameters):
         }
 
     def optimizers(self) -> dict[str, Any]:
-        return self._records
+        return self._script_values
 
     def merge_optimizers(
         self, parts: dict[str, Any], old: dict[str, Any]
     ) -> tuple[dict[str, Any], list[HyperparameterChange]]:
+        """Apply the values that the script has changed. Return the new parts, and the changes.
+
+        ``old`` is the result of ``optimizers`` for the script that saved the state.
+        """
         parts = dict(parts)
         changes = []
-        for name, record in self._records.items():
-            edited = {
-                path: old[name][path]
-                for path, new in record.items()
-                if old.get(name, {}).get(path, new) != new
-            }
-            leaves = self._hyperparameters(parts[name]) if edited else {}
+        for name, new_values in self._script_values.items():
+            old_values = old.get(name, {})
+            edited_paths = [
+                path for path, value in new_values.items() if old_values.get(path, value) != value
+            ]
+            if not edited_paths:
+                continue
+            restored_leaves = self._find_hyperparameters(parts[name])
             nodes = {}
-            for path, before in edited.items():
-                value = rescale_rate(before, record[path], _read(leaves[path]))
-                change = HyperparameterChange(name + path, before, record[path])
-                nodes[path] = array_to_node(leaves[path]) | {
-                    "data": np.asarray(value, leaves[path].dtype)
-                }
-                changes.append(
-                    change
-                    if value == change.new
-                    else replace(change, note=f"its schedule is now at {format_value(value)}")
-                )
-            if nodes:
-                parts[name] = self._with_leaves(name, parts[name], nodes)
+            for path in edited_paths:
+                leaf = restored_leaves[path]
+                value = rescale_rate(old_values[path], new_values[path], _read_scalar(leaf))
+                change = HyperparameterChange(name + path, old_values[path], new_values[path])
+                nodes[path] = array_to_node(leaf) | {"data": np.asarray(value, leaf.dtype)}
+                if value != change.new:
+                    change = replace(change, note=f"its schedule is now at {format_value(value)}")
+                changes.append(change)
+            parts[name] = self._with_leaves(name, parts[name], nodes)
         return parts, changes
 
 
-def _read(leaf: Any) -> float:
+def _read_scalar(leaf: jax.Array) -> float:
     return float(array_to_node(leaf)["data"])

@@ -20,52 +20,52 @@ PARAMETERS = ("params", "parameters")
 
 
 def gradient_bytes(trees: Mapping[str, Any]) -> int | None:
-    """Return the size of the trainable arrays.
+    """Return the size of the trainable arrays, or None if we find none.
 
     JAX marks no array as trainable. So count those for which Optax keeps a moment, or else those
     that the script calls parameters.
     """
-    found = [
+    moments = [
         moment
         for node in jax.tree.leaves(trees, is_leaf=_has_moment)
-        if (moment := _moment(node)) is not None
+        if (moment := _get_moment(node)) is not None
     ]
-    if not found:
-        holders = [
-            trees,
-            *(
-                tree if isinstance(tree, Mapping) else getattr(tree, "__dict__", {})
-                for tree in trees.values()
-            ),
-        ]
-        found = next(
-            filter(
-                None,
-                ([holder[name] for name in PARAMETERS if name in holder] for holder in holders),
-            ),
-            [],
-        )
-    arrays = [leaf for leaf in jax.tree.leaves(found) if isinstance(leaf, jax.Array)]
-    return (
-        sum(
-            array.nbytes
-            for array in arrays
-            if jax.dtypes.issubdtype(array.dtype, jax.numpy.inexact)
-        )
-        or None
+    trainable = moments or _find_named_parameters(trees)
+    arrays = [leaf for leaf in jax.tree.leaves(trainable) if isinstance(leaf, jax.Array)]
+    total_bytes = sum(
+        array.nbytes for array in arrays if jax.dtypes.issubdtype(array.dtype, jax.numpy.inexact)
     )
+    return total_bytes or None
 
 
-def _moment(node: Any) -> Any:
-    fields = getattr(node, "_fields", ()) if type(node).__module__.startswith("optax.") else ()
-    return next((getattr(node, name) for name in MOMENTS if name in fields), None)
+def _find_named_parameters(trees: Mapping[str, Any]) -> list[Any]:
+    """Return the trees named as in PARAMETERS, or else such fields of the first tree with any."""
+    fields_of_trees = [
+        tree if isinstance(tree, Mapping) else getattr(tree, "__dict__", {})
+        for tree in trees.values()
+    ]
+    for fields in [trees, *fields_of_trees]:
+        parameters = [fields[name] for name in PARAMETERS if name in fields]
+        if parameters:
+            return parameters
+    return []
+
+
+def _get_moment(node: Any) -> Any:
+    """Return the tree of moments if the node is an Optax state that has one, and else None."""
+    if not type(node).__module__.startswith("optax."):
+        return None
+    for name in MOMENTS:
+        if name in getattr(node, "_fields", ()):
+            return getattr(node, name)
+    return None
 
 
 def _has_moment(node: Any) -> bool:
-    return _moment(node) is not None
+    return _get_moment(node) is not None
 
 
-def make_profiler_options() -> Any:
+def make_profiler_options() -> jax.profiler.ProfileOptions:
     """Return options for the profiler. Tracing Python's calls would slow the steps down."""
     options = jax.profiler.ProfileOptions()
     options.python_tracer_level = 0
@@ -89,16 +89,18 @@ def read_trace_events(file: Path) -> Iterator[TraceEvent]:
 
 
 def _is_operation(event: Any) -> bool:
+    """Return whether an event on the host is an XLA operation, rather than a C++ function."""
     return "::" not in event.name and any(name == "hlo_op" for name, _ in event.stats)
 
 
-def prepare_all_reduce(values: Any) -> PreparedAllReduce:
+def prepare_all_reduce(values: np.ndarray[Any, Any]) -> PreparedAllReduce:
     """Put a float32 vector on this rank's devices, ready to be summed over all ranks."""
     mesh = Mesh(jax.devices(), "all")
     split = PartitionSpec("all")
-    local = jax.local_device_count()
+    local_device_count = jax.local_device_count()
+    # Each local device gets an equal share, so that together they add ``values`` once.
     copies = jax.make_array_from_process_local_data(
-        NamedSharding(mesh, split), np.tile(values / local, local)
+        NamedSharding(mesh, split), np.tile(values / local_device_count, local_device_count)
     )
     shard_map = (
         getattr(jax, "shard_map", None) or import_module("jax.experimental.shard_map").shard_map

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import filterfalse
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -138,33 +138,45 @@ class TorchAdapter(FrameworkAdapter):
     """
 
     def __init__(self, place: RankPosition, launched: bool) -> None:
+        """Choose the device, install the hooks, and join the process group.
+
+        ``launched``: a launcher has started this process as a rank.
+        """
         check_torch()
-        self._alone = place.world_size == 1
+        self._is_only_rank = place.world_size == 1
         self._world_size = place.world_size
         self.device = choose_device(place.local_rank)
         self.store: KeyValueStore | None = None
-        self._joined = False
-        # Set at the first capture. Parameters added later count as the rank's own, which is always
-        # correct.
-        self._equal: dict[str, frozenset[str]] | None = None
-        self._replicated: set[int] = set()
-        self._weights: dict[str, frozenset[str]] = {}
-        self._lead: list[str] = []
-        self._lora: dict[str, str] = {}
+        self._has_created_group = False
+
+        # ``_classify_weights`` sets these at the first capture. The dicts are by the part's name.
+        # Parameters added later count as the rank's own, which is always correct.
+        self._shared_weight_names: dict[str, frozenset[str]] | None = None
+        self._shared_parameter_ids: set[int] = set()
+        self._weight_names: dict[str, frozenset[str]] = {}
+        self._modules_with_broadcast_buffers: list[str] = []
+        self._lora_descriptions: dict[str, str] = {}
+
+        # ``begin`` sets these.
         self._engines: dict[str, DeepSpeedState] = {}
-        self._flat: dict[str, FlatModule] = {}
-        self._in_engines: set[str] = set()  # optimizers that an engine saves
+        self._flat_modules: dict[str, FlatModule] = {}
+        self._engine_optimizer_names: set[str] = set()  # a DeepSpeed engine saves these parts
         self._is_local_sgd = False
-        self._on_subgroups: list[str] = []  # of DDP. They may be different parts of a model
+        self._ddp_names_on_subgroups: list[str] = []  # these may be different parts of a model
+
         self.queue = None if self.device.type == "cpu" else TorchQueue(self.device)
-        self._windows = AccumulationTracker()
-        self._trainable = RequiresGradTracker({})
-        self._ownership = OptimizerTensorFinder()
-        self._orders: dict[str, BucketOrder] = {}
+        self._accumulation = AccumulationTracker()
+        self._requires_grad = RequiresGradTracker({})
+        self._optimizer_tensor_finder = OptimizerTensorFinder()
+        self._bucket_orders: dict[str, BucketOrder] = {}
         self.timing = TimingHooks(self.device) if launched else None
         if self.timing:
             self.timing.watch({})
-        if "KEEPSTEP_SHM" in os.environ:
+        self._join_process_group(place, launched)
+
+    def _join_process_group(self, place: RankPosition, launched: bool) -> None:
+        """Create the default group unless the script has one, and set ``store`` to its store."""
+        if "KEEPSTEP_SHM" in os.environ:  # an agent watches this rank, so the job's limits apply
             TIMEOUTS.attempt(lift_timeouts, self.device)
         if self.device.type != "cpu":  # also if the script's group has only gloo
             FLIGHT_RECORDER.attempt(
@@ -173,10 +185,11 @@ class TorchAdapter(FrameworkAdapter):
             )
         if not dist.is_initialized():
             self.store = create_group(self.device, launched)
-            self._joined = True
+            self._has_created_group = True
         elif launched and dist.get_world_size() == place.world_size:
             # The script or its trainer has joined.
-            _, self.store = dist.distributed_c10d._world.pg_map[dist.group.WORLD]
+            default_group = cast(dist.ProcessGroup, dist.group.WORLD)
+            _, self.store = dist.distributed_c10d._world.pg_map[default_group]
 
     @classmethod
     def join(cls, environment: RankConfig) -> TorchAdapter:
@@ -190,29 +203,30 @@ class TorchAdapter(FrameworkAdapter):
                 reshard_at_each_step(part)
         reshard_models()  # or we would track the gathered parameters
         self._find_wrappers(parts)
-        self._is_local_sgd = not self._alone and any(
+        self._is_local_sgd = not self._is_only_rank and any(
             isinstance_by_name(part, LOCAL_SGD) for part in parts.values()
         )
-        self._on_subgroups = [
+        self._ddp_names_on_subgroups = [
             name
             for name, ddp in find_ddp_modules(parts).items()
             if ddp.process_group.size() < self._world_size
         ]
-        self._equal = None
-        self._windows.begin(parts)
-        self._trainable = RequiresGradTracker(parts, self._trainable)
-        self._orders = track_bucket_orders(parts, self._orders)
+        self._shared_weight_names = None
+        self._accumulation.begin(parts)
+        self._requires_grad = RequiresGradTracker(parts, self._requires_grad)
+        self._bucket_orders = track_bucket_orders(parts, self._bucket_orders)
         if self.timing:
             self.timing.watch(parts)
 
     def release_parts(self) -> None:
         self.begin({})
-        self._windows.release_optimizers()
+        self._accumulation.release_optimizers()
 
     def _find_wrappers(self, parts: dict[str, Any]) -> None:
+        """Find the DeepSpeed engines, their optimizers, and the modules with flat parameters."""
         self._engines = {}
-        self._flat = {}
-        self._in_engines = set()
+        self._flat_modules = {}
+        self._engine_optimizer_names = set()
         try:
             for name, part in parts.items():
                 engine = find_engine_state(part)
@@ -220,135 +234,160 @@ class TorchAdapter(FrameworkAdapter):
                     self._engines[name] = engine
             for name, part in parts.items():
                 if is_saved_by(self._engines, part):
-                    self._in_engines.add(name)
+                    self._engine_optimizer_names.add(name)
                 elif isinstance(part, torch.nn.Module) and any(
                     map(is_flattened, part.parameters())
                 ):
-                    self._flat[name] = FlatModule(unwrap_module(part))
+                    self._flat_modules[name] = FlatModule(unwrap_module(part))
         except StateError as error:
             raise StateError(f"restore: {name}: {error}") from error
 
     def _without_engines_optimizers(self, parts: dict[str, Any]) -> dict[str, Any]:
-        return {name: part for name, part in parts.items() if name not in self._in_engines}
+        return {
+            name: part for name, part in parts.items() if name not in self._engine_optimizer_names
+        }
 
     def settings(self, parts: dict[str, Any]) -> TorchHyperparameters:
         return TorchHyperparameters(parts)
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], RankLocalState]:
         """Return (state that is equal on all ranks, state of this rank). Tensors are not copied."""
-        if self._equal is None:
-            ordinary = {
-                name: part
-                for name, part in parts.items()
-                if isinstance(part, torch.nn.Module) and name not in self._flat
-            }
-            self._equal = {name: self._equal_names(part) for name, part in ordinary.items()}
-            named = [(names, unwrap_module(parts[part])) for part, names in self._equal.items()]
-            self._replicated = {
-                id(p)
-                for names, module in named
-                for name, p in module.named_parameters(remove_duplicate=False)
-                if name in names
-            }
-            self._weights = {name: weight_names(unwrap_module(parts[name])) for name in self._equal}
-            self._lead = (
-                []
-                if self._alone
-                else [
-                    name
-                    for name, part in parts.items()
-                    if self._equal.get(name) and _copies_buffers(part)
-                ]
-            )
-            self._lora = describe_lora_adapters(parts)
-        own: dict[str, Any] = {name: {} for name in sorted(self._in_engines)}
+        if self._shared_weight_names is None:
+            self._classify_weights(parts)
+        assert self._shared_weight_names is not None
+        own: dict[str, Any] = {name: {} for name in sorted(self._engine_optimizer_names)}
         shared = {}
-        places = {}
+        placements = {}
         parts = self._without_engines_optimizers(parts)
         for name, part in parts.items():
-            state, places[name] = self._state(name, part)
+            state, placements[name] = self._capture_part(name, part)
             if isinstance(part, torch.nn.Module):
-                equal = self._equal.get(name, frozenset())
+                shared_keys = self._shared_weight_names.get(name, frozenset())
                 shared[name] = module_nodes(
-                    {key: value for key, value in state.items() if key in equal}
+                    {key: value for key, value in state.items() if key in shared_keys}
                 )
                 own[name] = module_nodes(
-                    {key: value for key, value in state.items() if key not in equal}
+                    {key: value for key, value in state.items() if key not in shared_keys}
                 )
-            elif isinstance(part, torch.optim.Optimizer) and not is_zero_optimizer(part):
-                equal_params = (
-                    self._alone or {id(p) for p in list_parameters(part)} <= self._replicated
-                )
-                (shared if equal_params else own)[name] = state
+            elif self._is_shared_optimizer(part):
+                shared[name] = state
             else:
                 own[name] = state
-        orders = {
-            name: order.known for name, order in self._orders.items() if order.known is not None
+
+        bucket_orders = {
+            name: order.known
+            for name, order in self._bucket_orders.items()
+            if order.known is not None
         }
-        random = self._random_state()
-        window = self._windows.state(parts)
-        mine = RankLocalState(
+        rank_state = RankLocalState(
             own,
-            random,
-            window=window,
-            buckets=orders,
-            lead=self._lead,
-            requires_grad=self._trainable.state(),
-            lora=self._lora,
+            self._random_state(),
+            window=self._accumulation.state(parts),
+            buckets=bucket_orders,
+            lead=self._modules_with_broadcast_buffers,
+            requires_grad=self._requires_grad.state(),
+            lora=self._lora_descriptions,
         )
-        mine.on_device = {} if self.device.type == "cpu" else places
-        mine.has_own_replica = self._is_local_sgd
-        return shared, mine
+        rank_state.on_device = {} if self.device.type == "cpu" else placements
+        rank_state.has_own_replica = self._is_local_sgd
+        return shared, rank_state
 
-    def _state(self, name: str, part: Any) -> tuple[Any, DevicePlacement]:
-        """Return the state of a part, and where its tensors are.
+    def _classify_weights(self, parts: dict[str, Any]) -> None:
+        """Find out which weights of the modules are equal on all ranks, for all later captures."""
+        ordinary_modules = {
+            name: part
+            for name, part in parts.items()
+            if isinstance(part, torch.nn.Module) and name not in self._flat_modules
+        }
+        shared_names = {
+            name: self._find_shared_weight_names(part) for name, part in ordinary_modules.items()
+        }
+        self._shared_weight_names = shared_names
+        self._shared_parameter_ids = set()
+        self._weight_names = {}
+        for name, part in ordinary_modules.items():
+            module = unwrap_module(part)
+            for key, parameter in module.named_parameters(remove_duplicate=False):
+                if key in shared_names[name]:
+                    self._shared_parameter_ids.add(id(parameter))
+            self._weight_names[name] = weight_names(module)
+        self._modules_with_broadcast_buffers = []
+        if not self._is_only_rank:
+            self._modules_with_broadcast_buffers = [
+                name
+                for name, part in parts.items()
+                if shared_names.get(name) and _broadcasts_buffers(part)
+            ]
+        self._lora_descriptions = describe_lora_adapters(parts)
 
-        Weights and their optimizer state need no note: they follow the model.
+    def _is_shared_optimizer(self, part: Any) -> bool:
+        """Return whether the part is an optimizer whose state is equal on all ranks."""
+        if not isinstance(part, torch.optim.Optimizer) or is_zero_optimizer(part):
+            return False
+        if self._is_only_rank:
+            return True
+        return {id(parameter) for parameter in list_parameters(part)} <= self._shared_parameter_ids
+
+    def _capture_part(self, name: str, part: Any) -> tuple[Any, DevicePlacement]:
+        """Return the state of a part, and which of its tensors are on the device.
+
+        The placement leaves out weights and their optimizer state, because they follow the model.
         """
         if isinstance(part, torch.nn.Module):
-            state = (
-                self._flat[name].state()
-                if name in self._flat
-                else module_state(unwrap_module(part))
-            )
-            weights = state if name in self._flat else self._weights.get(name, frozenset())
-            rest = {
-                key: tensor_to_node(value) if isinstance(value, DTensor) else pack_sequences(value)
-                for key, value in state.items()
-                if key not in weights
-            }
-            others, places = record_placement(
-                rest | (self._engines[name].state() if name in self._engines else {}), self.device
-            )
-        elif isinstance(part, torch.optim.Optimizer):
-            state = (
-                capture_zero_state(part)
-                if is_zero_optimizer(part)
-                else optimizer_nodes(part.state_dict())
-            )
-            state = state | (
-                {SCALER: scaler.state_dict()} if (scaler := find_grad_scaler(part)) else {}
-            )
-            others, places = record_placement(
-                {key: value for key, value in state.items() if key != "state"}, self.device
-            )
+            return self._capture_module(name, part)
+        if isinstance(part, torch.optim.Optimizer):
+            return self._capture_optimizer(part)
+        return record_placement(capture_part(part), self.device)
+
+    def _capture_module(
+        self, name: str, module: torch.nn.Module
+    ) -> tuple[dict[str, Any], DevicePlacement]:
+        """Return a module's state, and the placement of all tensors in it that are not weights."""
+        weight_keys: Collection[str]
+        if name in self._flat_modules:
+            state = self._flat_modules[name].state()
+            weight_keys = state.keys()
         else:
-            return record_placement(capture_part(part), self.device)
-        return state | others, places
+            state = module_state(unwrap_module(module))
+            weight_keys = self._weight_names.get(name, frozenset())
+        extras = {
+            key: tensor_to_node(value) if isinstance(value, DTensor) else pack_sequences(value)
+            for key, value in state.items()
+            if key not in weight_keys
+        }
+        if name in self._engines:
+            extras |= self._engines[name].state()
+        extras, placement = record_placement(extras, self.device)
+        return state | extras, placement
+
+    def _capture_optimizer(
+        self, optimizer: torch.optim.Optimizer
+    ) -> tuple[dict[str, Any], DevicePlacement]:
+        """Return an optimizer's state, and the placement of the tensors outside of "state"."""
+        if is_zero_optimizer(optimizer):
+            state = capture_zero_state(optimizer)
+        else:
+            state = optimizer_nodes(optimizer.state_dict())
+        scaler = find_grad_scaler(optimizer)
+        if scaler:
+            state = state | {SCALER: scaler.state_dict()}
+        extras = {key: value for key, value in state.items() if key != "state"}
+        extras, placement = record_placement(extras, self.device)
+        return state | extras, placement
 
     def structure(self, parts: dict[str, Any]) -> PartStructure:
         """Return what each part must contain before its saved state fits."""
-        form = {}
+        structures = {}
         for name, part in self._without_engines_optimizers(parts).items():
             if isinstance(part, torch.nn.Module):
-                form[name] = module_structure(
-                    self._flat[name].contents()
-                    if name in self._flat
+                structures[name] = module_structure(
+                    self._flat_modules[name].contents()
+                    if name in self._flat_modules
                     else module_state(unwrap_module(part))
                 )
             elif isinstance(part, torch.optim.Optimizer):
-                form[name] = optimizer_structure(part)
-        return form
+                structures[name] = optimizer_structure(part)
+        return structures
 
     def apply(
         self, parts: dict[str, Any], shared: dict[str, Any], own: RankLocalState
@@ -360,15 +399,14 @@ class TorchAdapter(FrameworkAdapter):
         restored = dict(parts)
         for name, part in self._without_engines_optimizers(parts).items():
             try:
-                places = own.on_device.get(name, {})
+                placement = own.on_device.get(name, {})
                 if isinstance(part, torch.nn.Module):
-                    self._load_module(
-                        name, part, shared.get(name, {}) | own.parts.get(name, {}), places
-                    )
+                    state = shared.get(name, {}) | own.parts.get(name, {})
+                    self._load_module(name, part, state, placement)
                 else:
                     state = shared[name] if name in shared else own.parts[name]
                     restored[name] = restore_torch_part(
-                        part, state, places, self.device, own.replaced.get(name, ())
+                        part, state, placement, self.device, own.replaced.get(name, ())
                     )
             except (StateError, RuntimeError, ValueError, KeyError) as error:
                 raise StateError(
@@ -377,106 +415,110 @@ class TorchAdapter(FrameworkAdapter):
                     "create them before run.restore as they were at step `run.steps`"
                 ) from error
         for name, order in own.buckets.items():
-            if name in self._orders:
-                self._orders[name].replay(order)
+            if name in self._bucket_orders:
+                self._bucket_orders[name].replay(order)
         if own.window:
             restore_window(parts, own.window)
-        self._trainable.apply(own.requires_grad)
+        self._requires_grad.apply(own.requires_grad)
         self._set_random_state(own.random)
         return restored
 
     def _load_module(
-        self, name: str, part: Any, state: dict[str, Any], places: DevicePlacement
+        self, name: str, module: torch.nn.Module, state: dict[str, Any], placement: DevicePlacement
     ) -> None:
         if name in self._engines:
-            self._engines[name].load(state.pop(ENGINE, None), places, self.device)
-        if name in self._flat:
-            self._flat[name].load(state)
+            self._engines[name].load(state.pop(ENGINE, None), placement, self.device)
+        if name in self._flat_modules:
+            self._flat_modules[name].load(state)
         else:
-            load_module(unwrap_module(part), state, places, self.device)
+            load_module(unwrap_module(module), state, placement, self.device)
 
     def choose_samples(self, name: str, part: Any) -> LeafSelector | None:
         if name in self._engines:
             return choose_from_engine(self._engines[name])
-        if name in self._in_engines:
-            return lambda _: ()
+        if name in self._engine_optimizer_names:
+            return lambda _: ()  # its engine's samples cover it
         if isinstance(part, torch.nn.Module):
             return choose_from_module(part)
-        is_ordinary = (
+        is_ordinary_optimizer = (
             isinstance(part, torch.optim.Optimizer)
             and hasattr(part, "state")
             and hasattr(part, "param_groups")
         )
-        return choose_from_optimizer(part) if is_ordinary else None
+        return choose_from_optimizer(part) if is_ordinary_optimizer else None
 
     def hides_gradients(self, parts: dict[str, Any]) -> bool:
-        by_hand = (
+        engine_is_accumulating = (
             any(engine.awaits_step() for engine in self._engines.values())
-            and not self._windows.stepped
+            and not self._accumulation.stepped
         )
-        return by_hand or self._windows.is_hidden(parts)
+        return engine_is_accumulating or self._accumulation.is_hidden(parts)
 
     def lost_changes(self) -> list[str]:
         return [engine.passes.warning for engine in self._engines.values() if engine.passes.warning]
 
     def fixed_size(self) -> str | None:
-        if self._on_subgroups:
+        """Return why the state cannot resume with another number of ranks, or None if it can."""
+        if self._ddp_names_on_subgroups:
             return (
-                f"{self._on_subgroups[0]} uses DDP on a subgroup, "
+                f"{self._ddp_names_on_subgroups[0]} uses DDP on a subgroup, "
                 "so KeepStep cannot tell whose weights a rank needs after a resize"
             )
-        return next(
-            (
-                f"{name} has flat shards that fit only {self._world_size} ranks"
-                for name in (*self._engines, *self._flat)
-            ),
-            None,
-        )
+        flat_names = [*self._engines, *self._flat_modules]
+        if flat_names:
+            return f"{flat_names[0]} has flat shards that fit only {self._world_size} ranks"
+        return None
 
     def step_finished(self) -> None:
         reshard_models()
-        self._windows.step_finished()
-        for order in self._orders.values():
+        self._accumulation.step_finished()
+        for order in self._bucket_orders.values():
             order.step_finished()
 
     def steady(self, parts: dict[str, Any]) -> OptimizerTensors | None:
-        weights = self._trainable.parameters()
-        if self._flat:
+        """Return the tensors that only an optimizer's update should change, if we can tell them."""
+        weights: Sequence[torch.Tensor] = self._requires_grad.parameters()
+        # Flattened parameters are stored in their module's shards, so take those instead.
+        if self._flat_modules:
             weights = [
                 *filterfalse(is_flattened, weights),
-                *(shard for flat in self._flat.values() for shard in flat.shards()),
+                *(shard for flat in self._flat_modules.values() for shard in flat.shards()),
             ]
-        of_engines = [tensor for engine in self._engines.values() for tensor in engine.steady()]
-        owned: OptimizerTensors | None = BACKGROUND_COPIES.attempt(
-            self._ownership.find, weights, self._without_engines_optimizers(parts), of_engines
+        engine_tensors = [tensor for engine in self._engines.values() for tensor in engine.steady()]
+        steady_tensors: OptimizerTensors | None = BACKGROUND_COPIES.attempt(
+            self._optimizer_tensor_finder.find,
+            weights,
+            self._without_engines_optimizers(parts),
+            engine_tensors,
         )
-        return owned
+        return steady_tensors
 
     def announce(self, gate: CopyGate) -> contextlib.ExitStack | None:
         return announce_updates(gate)
 
-    def stepped_optimizers(self) -> Sequence[Any]:
-        return self._windows.stepped
+    def stepped_optimizers(self) -> Sequence[torch.optim.Optimizer]:
+        return self._accumulation.stepped
 
     def count_device_updates(self) -> int:
-        return self._windows.most_updates if self.queue else 0
+        return self._accumulation.most_updates if self.queue else 0
 
     def changed_since_step(self) -> bool:
-        return self._windows.changed_since_step
+        return self._accumulation.changed_since_step
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
+        """Give a new rank its own random numbers: seed each generator from a draw and ``rank``."""
         reseed_global_generators(names, rank)
         if "torch" in names:
-            torch.default_generator.manual_seed(derive_seed(int(torch.randint(2**62, (1,))), rank))
+            draw = int(torch.randint(2**62, (1,)))
+            torch.default_generator.manual_seed(derive_seed(draw, rank))
         if self.device.type in names and self.device.type != "cpu":
-            torch.get_device_module(self.device).manual_seed(
-                derive_seed(int(torch.randint(2**62, (1,), device=self.device)), rank)
-            )
+            draw = int(torch.randint(2**62, (1,), device=self.device))
+            torch.get_device_module(self.device).manual_seed(derive_seed(draw, rank))
         reseed_generators(names, parts, rank)
 
     def ranks_may_drift(self, parts: dict[str, Any]) -> bool:
         """Return whether ranks may be several steps apart."""
-        return not self._alone and ranks_may_drift(parts)
+        return not self._is_only_rank and ranks_may_drift(parts)
 
     def trace(
         self, folder: Path, stop: Callable[[], None]
@@ -492,29 +534,31 @@ class TorchAdapter(FrameworkAdapter):
     def close(self) -> None:
         if self.timing:
             self.timing.close()
-        if self._joined and dist.is_initialized():
+        if self._has_created_group and dist.is_initialized():
             dist.destroy_process_group()
         gloo_threads.wait_until_idle()
 
-    def _equal_names(self, module: torch.nn.Module) -> frozenset[str]:
-        named = unwrap_module(module).named_parameters(remove_duplicate=False)
-        ddp = unwrap_compiled(module)
-        if self._alone or (is_engine(ddp) and is_replicated(ddp)):
-            return frozenset(name for name, _ in named)
+    def _find_shared_weight_names(self, module: torch.nn.Module) -> frozenset[str]:
+        """Return the names of the module's parameters that are equal on all ranks."""
+        named_parameters = unwrap_module(module).named_parameters(remove_duplicate=False)
+        wrapper = unwrap_compiled(module)
+        # Without other ranks, or in a DeepSpeed engine that replicates the model, all of them are.
+        if self._is_only_rank or (is_engine(wrapper) and is_replicated(wrapper)):
+            return frozenset(name for name, _ in named_parameters)
         if (
-            not isinstance(ddp, DistributedDataParallel)
-            or ddp.process_group.size() < self._world_size
+            not isinstance(wrapper, DistributedDataParallel)
+            or wrapper.process_group.size() < self._world_size
         ):
             return frozenset()
-        ignored = {
-            id(p)
-            for name, p in ddp.module.named_parameters(remove_duplicate=False)
-            if name in ddp.parameters_to_ignore
+        ids_ignored_by_ddp = {
+            id(param)
+            for name, param in wrapper.module.named_parameters(remove_duplicate=False)
+            if name in wrapper.parameters_to_ignore
         }
         return frozenset(
             name
-            for name, param in named
-            if not isinstance(param, DTensor) and id(param) not in ignored
+            for name, param in named_parameters
+            if not isinstance(param, DTensor) and id(param) not in ids_ignored_by_ddp
         )
 
     def _random_state(self) -> dict[str, Any]:
@@ -528,7 +572,7 @@ class TorchAdapter(FrameworkAdapter):
         set_device_random_state(self.device, state)
 
 
-def _copies_buffers(part: Any) -> bool:
+def _broadcasts_buffers(part: Any) -> bool:
     """Whether all ranks copy rank 0's buffers before each forward pass, and everything else in the
     module is shared.
     """
@@ -547,18 +591,16 @@ def restore_torch_part(
     device: torch.device = CPU,
     replaced: Collection[str] = (),
 ) -> Any:
-    """Restore ``part`` like ``restore_part``, with its tensors at their ``places``.
+    """Load saved state into an optimizer, a tree or another object. Return the restored part.
 
-    ``replaced``: see ``OriginalArrays``.
+    ``places`` says which tensors go back to ``device``. ``replaced``: see ``OriginalArrays``.
     """
     if isinstance(part, torch.optim.Optimizer):
-        others = restore_placement(
-            {key: value for key, value in state.items() if key != "state"}, places or {}, device
-        )
-        state = state | others
-        scale = state.pop(SCALER, None)
-        if scale and (scaler := find_grad_scaler(part)):
-            scaler.load_state_dict(scale)
+        extras = {key: value for key, value in state.items() if key != "state"}
+        state = state | restore_placement(extras, places or {}, device)
+        scaler_state = state.pop(SCALER, None)
+        if scaler_state and (scaler := find_grad_scaler(part)):
+            scaler.load_state_dict(scaler_state)
         load_optimizer(part, state, frozenset(replaced))
         return part
     if is_tree(part):
@@ -566,11 +608,11 @@ def restore_torch_part(
             restore_placement(state, places or {}, device, part, frozenset(replaced))
         )
     try:
-        uploaded = restore_placement(state, places or {}, device)
+        placed_state = restore_placement(state, places or {}, device)
     except torch.OutOfMemoryError:
         # Then the object has its large tensors already, and copies into them.
-        uploaded = restore_placement(state, {}, CPU)
-    restored = restore_part(part, uploaded)
+        placed_state = restore_placement(state, {}, CPU)
+    restored = restore_part(part, placed_state)
     if isinstance(part, DataLoader):
         begin_restored_epoch(part, load_tree(state))
     return restored

@@ -19,15 +19,15 @@ def choose_device(local_rank: int) -> torch.device:
 
     Return the CPU if there is none. Raises GpusMissing.
     """
-    kind = accelerator_type()
-    count = count_visible_gpus()
-    # An accelerator without a row ignores these variables.
+    accelerator = accelerator_type()
+    gpu_count = count_visible_gpus()
+    # A job without GPUs has these variables. An accelerator that ``VENDORS`` lacks ignores them.
     asked_for_none = NO_GPUS.items() <= os.environ.items()
     # Apple's GPUs have no backend for collectives.
-    if kind is None or not count or asked_for_none or kind == "mps":
+    if accelerator is None or not gpu_count or asked_for_none or accelerator == "mps":
         return CPU
-    # None is missing, so the job has chosen fewer GPUs than ranks.
-    device = torch.device(kind, local_rank % count)
+    # No GPU is missing by now. If there are fewer than ranks, the job wants them to be shared.
+    device = torch.device(accelerator, local_rank % gpu_count)
     torch.accelerator.set_device_index(device)
     return device
 

@@ -15,16 +15,15 @@ from keepstep.patches.pytorch import MISSING_GPUS
 
 def count_visible_gpus() -> int:
     """Return the number of accelerators. Raises GpusMissing if the rank was given more."""
-    seen = (
-        torch.accelerator.device_count()
-        if accelerator_type() and torch.accelerator.is_available()
-        else 0
-    )
-    require_gpus("PyTorch", seen, _explain_missing_gpus)
-    return seen
+    gpu_count = 0
+    if accelerator_type() and torch.accelerator.is_available():
+        gpu_count = torch.accelerator.device_count()
+    require_gpus("PyTorch", gpu_count, _explain_missing_gpus)
+    return gpu_count
 
 
 def _explain_missing_gpus() -> str:
+    """Return PyTorch's own reason why it sees no GPU, or an empty text."""
     if not torch.backends.cuda.is_built():
         return "" if accelerator_type() else f"PyTorch {torch.__version__} is built for CPUs only"
     try:
@@ -44,15 +43,17 @@ def check_at_first_use() -> None:
     """
     MISSING_GPUS.check(torch=torch)
     has_cuda = hasattr(torch._C, "_cuda_getDeviceCount")
+    # A build without CUDA lacks that function, and stops at ``_is_compiled``, which returns False.
     owner, name = (torch._C, "_cuda_getDeviceCount") if has_cuda else (torch.cuda, "_is_compiled")
     original = getattr(owner, name)
 
     def checked() -> Any:
-        answer = original()
+        count_or_false = original()
         if read_gpu_assignment() is not None:
+            # For another accelerator, the answer about CUDA says nothing.
             if has_cuda or accelerator_type() is None:
-                require_gpus("PyTorch", int(answer), _explain_missing_gpus)
-            undo.close()
-        return answer
+                require_gpus("PyTorch", int(count_or_false), _explain_missing_gpus)
+            undo.close()  # check only once
+        return count_or_false
 
     undo = MISSING_GPUS.replace(owner, **{name: checked})

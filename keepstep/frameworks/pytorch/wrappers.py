@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from keepstep.state.arrays import isinstance_by_name
+
+if TYPE_CHECKING:
+    from torch.amp.grad_scaler import GradScaler
+
 
 ACCELERATED = "accelerate.optimizer.AcceleratedOptimizer"
 
@@ -16,14 +20,17 @@ def is_engine(part: Any) -> bool:
     return isinstance_by_name(part, "deepspeed.DeepSpeedEngine")
 
 
-def find_grad_scaler(optimizer: Any) -> Any:
+def find_grad_scaler(optimizer: Any) -> GradScaler | None:
     """Return the gradient scaler that accelerate keeps in an optimizer, or None."""
-    return optimizer.scaler if isinstance_by_name(optimizer, ACCELERATED) else None
+    scaler: GradScaler | None = (
+        optimizer.scaler if isinstance_by_name(optimizer, ACCELERATED) else None
+    )
+    return scaler
 
 
 def unwrap_compiled(module: Any) -> Any:
-    """Return the module inside torch.compile."""
-    # An engine lends out the attributes of its module.
+    """Return the module inside a wrapper of torch.compile. Return anything else unchanged."""
+    # A DeepSpeed engine forwards attributes to its module, so it would seem compiled itself.
     return module if is_engine(module) else getattr(module, "_orig_mod", module)
 
 
@@ -32,15 +39,17 @@ def unwrap_module(module: torch.nn.Module) -> torch.nn.Module:
     depend on them.
     """
     inner = unwrap_compiled(module)
-    found: torch.nn.Module = (
+    unwrapped: torch.nn.Module = (
         unwrap_compiled(inner.module)
         if isinstance(inner, DistributedDataParallel) or is_engine(inner)
         else inner
     )
-    return found
+    return unwrapped
 
 
 def find_ddp_modules(parts: dict[str, Any]) -> dict[str, DistributedDataParallel]:
     """Return the DDP modules among the parts, also inside torch.compile."""
-    found = {name: unwrap_compiled(part) for name, part in parts.items()}
-    return {name: part for name, part in found.items() if isinstance(part, DistributedDataParallel)}
+    uncompiled = {name: unwrap_compiled(part) for name, part in parts.items()}
+    return {
+        name: part for name, part in uncompiled.items() if isinstance(part, DistributedDataParallel)
+    }

@@ -128,16 +128,18 @@ def export_hooks() -> None:
 
 
 def _run_hook(hook: LibraryHook, library: "Any") -> None:
+    """Run the hook for an imported library. If it fails, warn instead of failing the import."""
     if hook.trains and os.environ.get(CALLBACKS_VARIABLE) == "0":
         return
+    # The remedy depends on how far we get.
     remedy = "Run the script with Python 3.10 or newer, and install numpy and xxhash there"
     try:
         _check_interpreter()
         remedy = "Use a version of the library that KeepStep supports"
         module, _, function = hook.target.partition(":")
-        ours = import_module(module)
+        hook_module = import_module(module)
         if function:
-            getattr(ours, function)(library)
+            getattr(hook_module, function)(library)
     except Exception as error:
         reason = (
             f"KeepStep cannot {hook.purpose}, because its hook for {library.__name__} failed in "
@@ -160,10 +162,10 @@ def _check_interpreter() -> None:
 
 
 def _step_down_at_training(library: "Any", trains: str, reason: str, remedy: str) -> bool:
-    """Lower the job's protection once the method ``trains`` runs, because many programs only import
-    it.
+    """Wrap the library's training method, so that it lowers the job's protection when it runs.
 
-    Return whether it exists.
+    We wait until then, because many programs only import the library. ``trains`` is "Class.method".
+    Return False if we cannot wrap it.
     """
     class_name, _, method = trains.partition(".")
     trainer = vars(library).get(class_name)
@@ -173,7 +175,7 @@ def _step_down_at_training(library: "Any", trains: str, reason: str, remedy: str
     python = os.environ[PYTHON_VARIABLE]  # it can import KeepStep, even if this interpreter cannot
 
     def train(*args: "Any", **options: "Any") -> "Any":
-        # It fails if the job demands more.
+        # This raises if the job demands more protection.
         import_module("subprocess").check_call([python, "-c", _STEP_DOWN, reason, remedy])
         return original(*args, **options)
 
@@ -182,13 +184,17 @@ def _step_down_at_training(library: "Any", trains: str, reason: str, remedy: str
 
 
 class _HookingLoader(SourceFileLoader):
+    """Loads a library's module as usual, and then runs its hook."""
+
     def exec_module(self, module: "Any") -> None:
         super().exec_module(module)
         _run_hook(HOOKS[self.name], module)
 
 
 class _LibraryFinder:
-    is_searching = False
+    """Gives each module in HOOKS a ``_HookingLoader``. Python's other finders still locate it."""
+
+    is_searching = False  # our own search asks all finders, and so this one again
 
     def find_spec(
         self, name: str, path: object = None, target: object = None
@@ -215,11 +221,10 @@ class _KeepStepFinder:
     def find_spec(
         self, name: str, path: object = None, target: object = None
     ) -> "ModuleSpec | None":
-        return (
-            PathFinder.find_spec(name, [FOLDER.rsplit(os.sep, 3)[0]])
-            if name == "keepstep"
-            else None
-        )
+        if name != "keepstep":
+            return None
+        package_parent = FOLDER.rsplit(os.sep, 3)[0]  # without keepstep/frameworks/site
+        return PathFinder.find_spec(name, [package_parent])
 
 
 def _report_crash() -> None:
@@ -227,7 +232,7 @@ def _report_crash() -> None:
 
     The launcher sees only the exit code of a shell script.
     """
-    error = getattr(sys, "last_value", None)
+    error = getattr(sys, "last_value", None)  # the uncaught exception
     if (
         error is not None
         and "keepstep.protocol" in sys.modules
@@ -241,5 +246,5 @@ if __name__ == "sitecustomize":
     install_hooks()
     sys.path[:] = [entry for entry in sys.path if entry != FOLDER]
     del sys.modules[__name__]
-    # The one that this file hides; Python ignores the error if there is none.
+    # Import the sitecustomize that this file hides. Python ignores the error if there is none.
     import_module(__name__)

@@ -50,16 +50,16 @@ from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import load_tree
 from keepstep.state.tree import StateError
 from keepstep.verification.selection import choose_arrays
-from keepstep.verification.sketch import LeafSelector, ReadingKind
+from keepstep.verification.sketch import LeafSelector, ReadingKind, SelectedLeaves
 
 MULTI_WORKER = "multi_worker_mirrored"
-OPTIMIZER = "optimizer#"  # starts the paths of an optimizer's variables
+OPTIMIZER_PREFIX = "optimizer#"  # starts the paths of an optimizer's variables
 OTHER_DEVICES = (
     "Resuming the state of {before} devices with {now}. "
     "They take the saved batch norm statistics and seeds in turn"
 )
-# By tf.Module.variables.
-_UNLISTED = (
+# ``tf.Module.variables`` does not list the variables inside these objects.
+_UNLISTED_TYPES = (
     keras.Layer,
     keras.Metric,
     keras.Variable,
@@ -84,14 +84,14 @@ class TensorFlowAdapter(FrameworkAdapter):
         self.strategy: Any = None
         # How parts differ from their saved state, although they have all their weights.
         self.unrestored: list[str] = []
-        self._optimizers: list[Any] = []
-        self._iterations: list[int] = []  # iterations of each optimizer after the last step
-        # The state belongs to a later fit, and is only partly restored.
-        self._mismatch: StateError | None = None
-        # Until the first step, see ``reapply``.
-        self._restored: tuple[dict[str, Any], RankLocalState] | None = None
+        self._optimizers: list[keras.Optimizer] = []
+        self._iterations_at_last_step: list[int] = []  # of each optimizer
+        # Why the state is only partly restored so far, for example if it belongs to a later fit.
+        self._deferred_error: StateError | None = None
+        # The shared and the rank's own state. We keep them until the first step, for ``reapply``.
+        self._state_to_reapply: tuple[dict[str, Any], RankLocalState] | None = None
         if strategy in (None, "mirrored"):
-            self.strategy = tf.distribute.MirroredStrategy(_devices(devices))
+            self.strategy = tf.distribute.MirroredStrategy(_create_devices(devices))
 
     @classmethod
     def join(cls, environment: RankConfig) -> TensorFlowAdapter:
@@ -126,7 +126,7 @@ class TensorFlowAdapter(FrameworkAdapter):
         own = {}
         for name, part in parts.items():
             if _has_variables(part):
-                shared[name], own[name] = _state(part)
+                shared[name], own[name] = _read_state(part)
             else:
                 own[name] = capture_part(part)
         # With another number of ranks, all get rank 0's batch norm statistics.
@@ -138,7 +138,7 @@ class TensorFlowAdapter(FrameworkAdapter):
             variable
             for part in parts.values()
             if _has_variables(part)
-            for variable in _variables(part).values()
+            for variable in _get_variables_by_path(part).values()
         ]
         return [*variables, *map(unwrap_variable, variables)]
 
@@ -149,29 +149,35 @@ class TensorFlowAdapter(FrameworkAdapter):
 
         Raises StateError naming the part and the variable.
         """
-        # The script may still unfreeze layers or compile again before the fit that saved this
-        # state. That fit calls ``reapply``.
-        first = self._restored is None or self._restored[1] is not own
-        if first:
+        is_first_apply = True
+        if self._state_to_reapply is not None:
+            _, applied_own = self._state_to_reapply
+            is_first_apply = applied_own is not own
+        if is_first_apply:
             self.awaits_variables = self.is_unasked and "fit" in own.attached
-        early = (first or self.is_unasked) and own.attached.get("fit", {}).get("past")
-        # ``reapply`` may come after the snapshot is gone.
+        # If other fits came before the one that saved this state, the script may still unfreeze
+        # layers or compile again. So a mismatch is no error yet. That fit calls ``reapply``.
+        earlier_fits = own.attached.get("fit", {}).get("past")
+        may_defer_errors = earlier_fits and (is_first_apply or self.is_unasked)
+        # Read all arrays now, because ``reapply`` may come after the snapshot is gone.
         shared = load_tree(shared)
         own.parts = load_tree(own.parts)
-        self._restored = (shared, own)
-        self._mismatch = None
+        self._state_to_reapply = (shared, own)
+        self._deferred_error = None
         self.unrestored = []
+
         restored = {}
-        # A model builds its optimizer.
-        for name, part in sorted(parts.items(), key=lambda item: is_optimizer(item[1])):
+        # Optimizers come last, because restoring a model builds its optimizer.
+        for name in sorted(parts, key=lambda name: is_optimizer(parts[name])):
+            part = parts[name]
             state = own.parts[name]
             if _has_variables(part):
                 try:
-                    self._assign(name, part, shared.get(name, {}) | state)
+                    self._restore_variables(name, part, shared.get(name, {}) | state)
                 except StateError as error:
-                    if not early:
+                    if not may_defer_errors:
                         raise
-                    self._mismatch = error
+                    self._deferred_error = error
                 restored[name] = part
             else:
                 restored[name] = restore_part(part, state)
@@ -183,29 +189,29 @@ class TensorFlowAdapter(FrameworkAdapter):
 
         After the first step this does nothing.
         """
-        if self._restored is not None:
-            self.apply(parts, *self._restored)
+        if self._state_to_reapply is not None:
+            self.apply(parts, *self._state_to_reapply)
 
     def check_restored(self) -> None:
         """Raise StateError if the saved state has turned out to be that of another model."""
-        if self._mismatch is not None:
-            raise self._mismatch
+        if self._deferred_error is not None:
+            raise self._deferred_error
 
     def step_finished(self) -> None:
         self.check_restored()
-        self._restored = None
-        self._iterations = self._counted()
+        self._state_to_reapply = None
+        self._iterations_at_last_step = self._read_iteration_counts()
 
     def changed_since_step(self) -> bool:
-        """Whether an optimizer has stepped since the last finished step, or that step is not fully
-        restored.
-        """
-        return self._mismatch is not None or (
-            bool(self._iterations) and self._iterations != self._counted()
-        )
+        """Return whether an optimizer has updated since the last step, or a restore is partial."""
+        if self._deferred_error is not None:
+            return True
+        if not self._iterations_at_last_step:
+            return False
+        return self._iterations_at_last_step != self._read_iteration_counts()
 
-    def _counted(self) -> list[int]:
-        return [_iterations(optimizer) for optimizer in self._optimizers]
+    def _read_iteration_counts(self) -> list[int]:
+        return [_read_iterations(optimizer) for optimizer in self._optimizers]
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
         reseed_global_generators(names, rank)
@@ -216,26 +222,30 @@ class TensorFlowAdapter(FrameworkAdapter):
 
         An optimizer depends on the number of trainable variables.
         """
-        found: dict[str, dict[str, Any]] = {}
+        structures: dict[str, dict[str, Any]] = {}
         for name, part in parts.items():
             if _has_variables(part) and not legacy_keras.hides_variables(part):
-                found[name] = {_path(v): tuple(v.shape) for v in _model_variables(part)}
+                structures[name] = {
+                    _get_path(variable): tuple(variable.shape)
+                    for variable in _list_model_variables(part)
+                }
                 optimizer = _optimizer_of(part)
                 if optimizer is not None and optimizer is not part:
-                    found[name]["optimizer"] = (
+                    structures[name]["optimizer"] = (
                         type(optimizer).__name__,
                         len(part.trainable_variables),
                     )
-        return found
+        return structures
 
     def choose_samples(self, name: str, part: Any) -> LeafSelector | None:
+        """Choose a few trained variables and a few others, and read their first local replica."""
         if not _has_variables(part):
             return None
-        variables = _variables(part)
+        variables = _get_variables_by_path(part)
         trained = {
             path: variable
             for path, variable in variables.items()
-            if variable.trainable and not path.startswith(OPTIMIZER)
+            if variable.trainable and not path.startswith(OPTIMIZER_PREFIX)
         }
         others = {path: variable for path, variable in variables.items() if path not in trained}
         chosen = choose_arrays(trained, ReadingKind.WEIGHT) | choose_arrays(
@@ -245,8 +255,14 @@ class TensorFlowAdapter(FrameworkAdapter):
             (f"/{path}", kind, unwrap_variable(replicas_of(variables[path])[0]))
             for path, kind in chosen.items()
         ]
-        owners = id(part), id(_optimizer_of(part))
-        return lambda now: leaves if (id(now), id(_optimizer_of(now))) == owners else ()
+        owner_ids = id(part), id(_optimizer_of(part))
+
+        def select(current_part: Any) -> SelectedLeaves:
+            # Our variables are stale if the script has replaced the part or its optimizer.
+            current_ids = id(current_part), id(_optimizer_of(current_part))
+            return leaves if current_ids == owner_ids else ()
+
+        return select
 
     @contextmanager
     def trace(self, folder: Path, stop: Callable[[], None]) -> Iterator[None]:
@@ -276,64 +292,84 @@ class TensorFlowAdapter(FrameworkAdapter):
     def events(self, file: Path) -> Iterator[TraceEvent]:
         return measurements.read_trace_events(file)
 
-    def _assign(self, name: str, part: Any, state: dict[str, Any]) -> None:
-        """Restore the variables.
+    def _restore_variables(self, name: str, part: Any, state: dict[str, Any]) -> None:
+        """Assign the saved values, which ``state`` has by path, to the part's variables.
 
-        Raises StateError if they differ from the saved ones, but restores the model's weights
-        first.
+        Raises StateError if the variables differ from the saved ones, but restores the model's
+        weights first.
         """
         optimizer = getattr(part, "optimizer", None)
         if self.awaits_variables:
-            self._mismatch = StateError(
+            # A later ``reapply`` clears this error.
+            self._deferred_error = StateError(
                 f"restore: this fit ends before its first batch, so {name} cannot be restored. "
                 "Raise its epochs"
             )
             return
-        # A GAN may never use it.
-        if (
-            optimizer is not None
-            and not _is_built(optimizer)
-            and len(state) > len(_variables(part))
-        ):
-            # The script may have built it outside our scope.
-            strategy = getattr(part, "distribute_strategy", self.strategy)
-            with strategy.scope() if strategy is not None else tf.name_scope(""):
-                # The first is in tf_keras.optimizers.legacy.
-                build = getattr(optimizer, "_create_all_weights", None) or optimizer.build
-                build(part.trainable_variables)
-        variables = _variables(part)
+        # Build the optimizer only if the state has variables for it, because a GAN may never use
+        # it.
+        is_unbuilt = optimizer is not None and not _is_built(optimizer)
+        if is_unbuilt and len(state) > len(_get_variables_by_path(part)):
+            self._build_optimizer(part, optimizer)
+
+        variables = _get_variables_by_path(part)
         if self.is_unasked and variables.keys() != state.keys():
             state = _match_by_order(part, state)
-        odd = sorted(variables.keys() ^ state.keys())
+        unmatched_paths = sorted(variables.keys() ^ state.keys())
         for path, variable in variables.items():
-            if path not in state or (odd and path.startswith(OPTIMIZER)):
-                continue
-            values = state[path] if isinstance(state[path], list) else [state[path]]
-            if tuple(variable.shape) != values[0].shape:
-                raise StateError(
-                    f"restore: {name}: {path} has shape {tuple(variable.shape)}, "
-                    f"but was saved with {values[0].shape}"
-                )
-            replicas = replicas_of(variable)
-            if isinstance(state[path], list) and len(values) != len(replicas):
-                _print_once(OTHER_DEVICES.format(before=len(values), now=len(replicas)))
-            for replica, value in pair_with_replicas(variable, replicas, values):
-                _write(replica, value)
-        if (
-            odd
-            and self.is_unasked
-            and all(path in state or path.startswith(OPTIMIZER) for path in variables)
-        ):
-            self.unrestored.append(f"{name} differs in {odd[0]}")
-        elif odd:
+            # An optimizer's variables only have numbers, which we cannot trust after any
+            # difference.
+            is_untrusted = unmatched_paths and path.startswith(OPTIMIZER_PREFIX)
+            if path in state and not is_untrusted:
+                _assign_variable(name, path, variable, state[path])
+        if not unmatched_paths:
+            return
+
+        has_all_weights = all(
+            path in state or path.startswith(OPTIMIZER_PREFIX) for path in variables
+        )
+        if self.is_unasked and has_all_weights:
+            self.unrestored.append(f"{name} differs in {unmatched_paths[0]}")
+        else:
             raise StateError(
                 f"restore: {name} has {len(variables)} variables, "
-                f"but the saved state has {len(state)}. The first difference is {odd[0]}. "
+                f"but the saved state has {len(state)}. "
+                f"The first difference is {unmatched_paths[0]}. "
                 "Build the model the same way, with an Input or model.build, before run.restore"
             )
 
+    def _build_optimizer(self, model: keras.Model, optimizer: keras.Optimizer) -> None:
+        """Create the optimizer's variables, in the scope of the model's strategy."""
+        # The script may have built the model outside our scope.
+        strategy = getattr(model, "distribute_strategy", self.strategy)
+        with strategy.scope() if strategy is not None else tf.name_scope(""):
+            # The optimizers in tf_keras.optimizers.legacy have ``_create_all_weights`` instead.
+            build = getattr(optimizer, "_create_all_weights", None) or optimizer.build
+            build(model.trainable_variables)
 
-def _fit_uneven(fit: Any, model: Any, /, *args: Any, **options: Any) -> Any:
+
+def _assign_variable(
+    part_name: str, path: str, variable: keras.Variable | tf.Variable, saved: Any
+) -> None:
+    """Assign ``saved`` to each local replica of a variable. Raises StateError for another shape.
+
+    ``saved`` is one array for all replicas, or a list with one for each former replica.
+    """
+    is_per_replica = isinstance(saved, list)
+    values = saved if is_per_replica else [saved]
+    if tuple(variable.shape) != values[0].shape:
+        raise StateError(
+            f"restore: {part_name}: {path} has shape {tuple(variable.shape)}, "
+            f"but was saved with {values[0].shape}"
+        )
+    replicas = replicas_of(variable)
+    if is_per_replica and len(values) != len(replicas):
+        _print_once(OTHER_DEVICES.format(before=len(values), now=len(replicas)))
+    for replica, value in pair_with_replicas(variable, replicas, values):
+        _write_replica(replica, value)
+
+
+def _fit_uneven(fit: Any, model: keras.Model, /, *args: Any, **options: Any) -> Any:
     """Let a fit on several replicas start with a batch that they cannot split evenly, such as the
     last one of an epoch.
 
@@ -345,7 +381,7 @@ def _fit_uneven(fit: Any, model: Any, /, *args: Any, **options: Any) -> Any:
         return fit(model, *args, **options)
 
     def reduce_first_batch(reduce: Any, reduce_op: Any, value: Any, axis: Any) -> Any:
-        undo.close()
+        undo.close()  # only the first reduction is about that batch
         try:
             return reduce(reduce_op, value, axis)
         except tf.errors.InvalidArgumentError:
@@ -360,7 +396,7 @@ def _print_once(text: str) -> None:
     print(f"keepstep: {text}", flush=True)
 
 
-def _devices(count: int | None) -> list[str]:
+def _create_devices(count: int | None) -> list[str]:
     """Return the device names for ``count`` replicas. Without a GPU, create logical CPU devices."""
     gpus = tf.config.list_physical_devices("GPU")
     if gpus:
@@ -386,6 +422,7 @@ def _devices(count: int | None) -> list[str]:
 
 
 def _has_variables(part: Any) -> bool:
+    """Return whether the part is a variable, a tf.random.Generator, or an object with variables."""
     return (
         hasattr(type(part), "variables")
         or isinstance(unwrap_variable(part), tf.Variable | tf.random.Generator)
@@ -398,16 +435,21 @@ def is_optimizer(part: Any) -> bool:
 
 
 def _optimizer_of(part: Any) -> Any:
-    if isinstance(part, tf.Variable):  # see ``_path``
+    """Return the part if it is an optimizer, else its optimizer, else None."""
+    if isinstance(part, tf.Variable):  # asking it for a missing attribute may start a collective
         return None
-    return next(filter(is_optimizer, (part, getattr(part, "optimizer", None))), None)
+    for candidate in (part, getattr(part, "optimizer", None)):
+        if is_optimizer(candidate):
+            return candidate
+    return None
 
 
-def _iterations(optimizer: Any) -> int:
+def _read_iterations(optimizer: keras.Optimizer) -> int:
     return int(replicas_of(optimizer.iterations)[0].numpy())
 
 
-def _is_built(optimizer: Any) -> bool:
+def _is_built(optimizer: keras.Optimizer) -> bool:
+    """Return whether the optimizer has created its variables."""
     inner = getattr(optimizer, "inner_optimizer", optimizer)
     if hasattr(inner, "get_slot_names"):  # a legacy optimizer of tf_keras
         return bool(inner.get_slot_names())
@@ -417,81 +459,87 @@ def _is_built(optimizer: Any) -> bool:
 def _refuse_unbuilt(name: str, part: Any, parts: Collection[Any]) -> None:
     """Raise StateError for a part whose variables do not exist yet.
 
-    Otherwise, only the first restart would show the problem.
+    Otherwise, only the first restart would show the problem. ``parts`` are all parts: a restore can
+    build the optimizer of a model among them.
     """
     if is_optimizer(part):
-        if (
-            hasattr(part, "build")
-            and not _is_built(part)
-            and all(getattr(other, "optimizer", None) is not part for other in parts)
-        ):
+        is_unbuilt = hasattr(part, "build") and not _is_built(part)
+        if is_unbuilt and all(getattr(other, "optimizer", None) is not part for other in parts):
             raise StateError(
                 f"restore: {name} has no variables yet, so a restart could not restore them. "
                 f"Call {name}.build(model.trainable_variables) in the strategy's scope first, "
                 "for the model that it trains"
             )
-    elif (
-        any(isinstance(one, keras.Layer | keras.Variable) for one in _find_unlisted_objects(part))
-        and (optimizer := _optimizer_of(part)) is not None
-    ):
-        # We cannot know the order of its variables.
-        _refuse_unbuilt(f"{name}.optimizer", optimizer, ())
-    elif (
-        hasattr(part, "layers")
-        and _has_variables(part)
-        and not any(getattr(layer, "built", True) for layer in (part, *part.layers))
-    ):
+        return
+    has_unlisted_weights = any(
+        isinstance(inner, keras.Layer | keras.Variable) for inner in _find_unlisted_objects(part)
+    )
+    if has_unlisted_weights and (optimizer := _optimizer_of(part)) is not None:
+        # We cannot build this part's optimizer, because we cannot know the order of its variables.
+        _refuse_unbuilt(f"{name}.optimizer", optimizer, parts=())
+        return
+    is_model = hasattr(part, "layers") and _has_variables(part)
+    if is_model and not any(getattr(layer, "built", True) for layer in (part, *part.layers)):
         raise StateError(
             f"restore: {name} has no variables yet, so a restart could not restore them. "
             f"Build it first, with an Input or {name}.build"
         )
 
 
-def _state(part: Any) -> tuple[dict[str, Any], dict[str, list[Any]]]:
-    """Return by path (the variables that are equal on all replicas, the local replicas of the
-    others).
+def _read_state(part: Any) -> tuple[dict[str, Any], dict[str, list[Any]]]:
+    """Return the values of a part's variables by path, in two dicts.
+
+    The first has one value for each variable that is equal on all replicas. The second has the
+    values of all local replicas for each other variable.
     """
-    equal = {}
+    shared = {}
     own = {}
-    for path, variable in _variables(part).items():
+    for path, variable in _get_variables_by_path(part).items():
         replicas = replicas_of(variable)
         if _stays_equal(path, unwrap_variable(variable)):
-            equal[path] = _read(replicas[0])
+            shared[path] = _read_replica(replicas[0])
         else:
-            own[path] = [_read(replica) for replica in replicas]
-    return equal, own
+            own[path] = [_read_replica(replica) for replica in replicas]
+    return shared, own
 
 
 def _match_by_order(part: Any, state: dict[str, Any]) -> dict[str, Any]:
-    """Return the state under the part's paths, if only the names of layers differ.
+    """Return the state under the part's paths if only the names of layers differ, else unchanged.
 
-    They do if a restart loads the model from a file.
+    They differ if a restart loads the model from a file.
     """
-    paths = [path for group in _state(part) for path in group]
-    new_names, old_names = (
-        [path.rpartition("/")[2].partition("#")[0] for path in group] for group in (paths, state)
-    )
-    return dict(zip(paths, state.values(), strict=True)) if new_names == old_names else state
+    shared, own = _read_state(part)
+    paths = [*shared, *own]  # in the order in which they were saved
+    if list(map(_get_short_name, paths)) != list(map(_get_short_name, state)):
+        return state
+    return dict(zip(paths, state.values(), strict=True))
 
 
-def _read(replica: Any) -> Any:
-    """Return the value.
+def _get_short_name(path: str) -> str:
+    """Return a variable's name without its layers and its number: "kernel" for "dense/kernel#2"."""
+    _, _, numbered_name = path.rpartition("/")
+    name, _, _ = numbered_name.partition("#")
+    return name
 
-    The bare operation is several times faster than ``numpy``, and does not copy it.
+
+def _read_replica(replica: tf.Variable) -> np.ndarray[Any, Any]:
+    """Return the value of one replica of a variable.
+
+    The bare operation is several times faster than ``numpy``, and does not copy the value.
     """
     if type(replica) is resources.ResourceVariable:
         return np.asarray(resources.read_variable_op(replica.handle, replica.dtype))
     return np.asarray(replica.numpy())
 
 
-def _write(replica: Any, value: Any) -> None:
+def _write_replica(replica: tf.Variable, value: Any) -> None:
     if type(replica) is resources.ResourceVariable:
         resources.assign_variable_op(replica.handle, tf.constant(value, replica.dtype))
     else:
         replica.assign(value)
 
 
-def _path(variable: Any) -> str:
+def _get_path(variable: keras.Variable | tf.Variable) -> str:
     """Return a variable's full name.
 
     Never ask a distributed variable for an attribute that it lacks: that may start a collective.
@@ -499,7 +547,7 @@ def _path(variable: Any) -> str:
     return str(variable.path if hasattr(type(variable), "path") else variable.name)
 
 
-def _stays_equal(path: str, variable: Any) -> bool:
+def _stays_equal(path: str, variable: tf.Variable) -> bool:
     """Whether every update of a variable is the same on all replicas: it comes from summed
     gradients, or it is aggregated.
     """
@@ -510,12 +558,12 @@ def _stays_equal(path: str, variable: Any) -> bool:
         return False
     return bool(
         variable.trainable
-        or path.startswith(OPTIMIZER)
+        or path.startswith(OPTIMIZER_PREFIX)
         or variable.aggregation.name in ("SUM", "MEAN")
     )
 
 
-def _model_variables(part: Any) -> list[Any]:
+def _list_model_variables(part: Any) -> list[keras.Variable | tf.Variable]:
     """Return a part's variables without those of an optimizer."""
     if isinstance(part, tf.random.Generator | keras.random.SeedGenerator):
         return [part.state]
@@ -523,12 +571,17 @@ def _model_variables(part: Any) -> list[Any]:
         return [part]
     if is_optimizer(part) or legacy_keras.hides_variables(part):
         return []
-    found = [
+    variables = [
         *part.variables,
         *legacy_keras.list_seed_variables(part),
-        *(v for held in _find_unlisted_objects(part) for v in _model_variables(held)),
+        *(
+            inner_variable
+            for inner in _find_unlisted_objects(part)
+            for inner_variable in _list_model_variables(inner)
+        ),
     ]
-    return list({id(variable): variable for variable in found}.values())
+    # Drop duplicates, and keep the order.
+    return list({id(variable): variable for variable in variables}.values())
 
 
 def _find_unlisted_objects(part: Any) -> list[Any]:
@@ -536,28 +589,31 @@ def _find_unlisted_objects(part: Any) -> list[Any]:
     if not isinstance(part, tf.Module) or legacy_keras.is_layer(part):
         return []
     MODULES.check(Module=part)
-    return list(part._flatten(predicate=lambda value: isinstance(value, _UNLISTED)))
+    return list(part._flatten(predicate=lambda value: isinstance(value, _UNLISTED_TYPES)))
 
 
-def _variables(part: Any) -> dict[str, Any]:
-    """Return variables by path. Repeated paths get a number, in order of creation.
+def _get_variables_by_path(part: Any) -> dict[str, keras.Variable | tf.Variable]:
+    """Return the variables of a part and of its optimizer, by path.
 
-    An optimizer's variables only get numbers, because their names depend on who built it."""
-    found: dict[str, Any] = {}
-    counts: Counter[str] = Counter()
-    for variable in _model_variables(part):
-        path = _path(variable)
-        counts[path] += 1
-        found[path if counts[path] == 1 else f"{path}#{counts[path]}"] = variable
+    Repeated paths get a number, in order of creation. An optimizer's variables only get numbers,
+    because their names depend on who built it.
+    """
+    variables: dict[str, Any] = {}
+    path_counts: Counter[str] = Counter()
+    for variable in _list_model_variables(part):
+        path = _get_path(variable)
+        path_counts[path] += 1
+        if path_counts[path] > 1:
+            path = f"{path}#{path_counts[path]}"
+        variables[path] = variable
     optimizer = _optimizer_of(part)
     if optimizer is not None:
         listed = optimizer.variables
-        slots = [
-            *(listed() if callable(listed) else listed),
-            *legacy_keras.optimizer_settings(optimizer),
-        ]
-        found |= {f"{OPTIMIZER}{number}": variable for number, variable in enumerate(slots)}
-    return found
+        if callable(listed):  # it is a method in some optimizers, and a property in others
+            listed = listed()
+        for number, variable in enumerate([*listed, *legacy_keras.optimizer_settings(optimizer)]):
+            variables[f"{OPTIMIZER_PREFIX}{number}"] = variable
+    return variables
 
 
 UNEVEN_BATCHES.wrap(keras.Model, fit=_fit_uneven)

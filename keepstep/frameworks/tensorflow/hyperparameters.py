@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -23,6 +23,9 @@ from keepstep.state.hyperparameters import (
     to_plain_value,
 )
 
+if TYPE_CHECKING:
+    import keras
+
 RATE = "learning_rate"
 
 
@@ -35,22 +38,23 @@ class KerasHyperparameters(PartHyperparameters):
     def __init__(self, parts: Mapping[str, Any], optimizer_of: Callable[[Any], Any]) -> None:
         super().__init__(parts)
         self._optimizer_of = optimizer_of
-        self._optimizers: dict[str, Any] = {}
+        self._optimizers: dict[str, keras.Optimizer] = {}
         self._records: dict[str, dict[str, Any]] = {}
         self.follow(parts)
 
     def follow(self, parts: Mapping[str, Any]) -> None:
+        """Record the config of each optimizer among the parts that we have not seen yet."""
         super().follow(parts)
         for name, part in parts.items():
             optimizer = self._optimizer_of(part)
             inner = getattr(optimizer, "inner_optimizer", optimizer)  # loss scaling wraps it
-            if inner is not None and all(inner is not known for known in self._optimizers.values()):
-                # A script may compile again between fits.
-                number = self._records.get(name, {}).get("number", 0) + 1
-                self._optimizers[name], self._records[name] = (
-                    inner,
-                    {"number": number, "config": _config(inner)},
-                )
+            if inner is None or any(inner is known for known in self._optimizers.values()):
+                continue
+            # A script may compile again between fits, so we count the optimizers that a part has
+            # had.
+            number = self._records.get(name, {}).get("number", 0) + 1
+            self._records[name] = {"number": number, "config": _read_config(inner)}
+            self._optimizers[name] = inner
 
     def optimizers(self) -> dict[str, Any]:
         return self._records
@@ -58,11 +62,15 @@ class KerasHyperparameters(PartHyperparameters):
     def merge_optimizers(
         self, parts: dict[str, Any], old: dict[str, Any]
     ) -> tuple[dict[str, Any], list[HyperparameterChange]]:
+        """Apply the settings that the script has changed. Return the parts, and the changes.
+
+        ``old`` is the result of ``optimizers`` for the script that saved the state.
+        """
         changes = []
         for name, record in self._records.items():
             if name not in old or old[name]["number"] != record["number"]:
-                continue
-            variables = _variables(self._optimizers[name])
+                continue  # the saved state is that of another optimizer
+            variables = _find_setting_variables(self._optimizers[name])
             for change in find_changes(name, old[name]["config"], record["config"]):
                 key = change.name.removeprefix(f"{name}.")
                 if (
@@ -70,34 +78,40 @@ class KerasHyperparameters(PartHyperparameters):
                     and isinstance(change.old, float)
                     and isinstance(change.new, float)
                 ):
-                    value = rescale_rate(change.old, change.new, _read(variables[key]))
+                    value = rescale_rate(change.old, change.new, _read_scalar(variables[key]))
                     for replica in replicas_of(variables[key]):
                         replica.assign(value)
-                    change = replace(
-                        change,
-                        note=""
-                        if value == change.new
-                        else f"its schedule is now at {format_value(value)}",
-                    )
+                    note = ""
+                    if value != change.new:
+                        note = f"its schedule is now at {format_value(value)}"
+                    change = replace(change, note=note)
                 changes.append(change)
         return parts, changes
 
 
-def _variables(optimizer: Any) -> dict[str, Any]:
-    found = {RATE: getattr(optimizer, "_learning_rate", None), **getattr(optimizer, "_hyper", {})}
-    return {key: value for key, value in found.items() if hasattr(type(value), "assign")}
+def _find_setting_variables(optimizer: keras.Optimizer) -> dict[str, Any]:
+    """Return the settings that the optimizer keeps in variables, by their key in its config."""
+    settings = {
+        RATE: getattr(optimizer, "_learning_rate", None),
+        **getattr(optimizer, "_hyper", {}),
+    }
+    return {key: value for key, value in settings.items() if hasattr(type(value), "assign")}
 
 
-def _read(variable: Any) -> float:
+def _read_scalar(variable: keras.Variable) -> float:
     return float(replicas_of(variable)[0].numpy())
 
 
-def _config(optimizer: Any) -> Any:
+def _read_config(optimizer: keras.Optimizer) -> Any:
+    """Return the optimizer's settings as plain values that do not change when it is built."""
     try:
         config = to_plain_value(optimizer.get_config())
     except (NotImplementedError, TypeError, ValueError):  # a schedule of the user's
-        config = {key: _read(variable) for key, variable in _variables(optimizer).items()}
-    # A legacy optimizer moves its numbers into variables when it is built.
+        config = {
+            key: _read_scalar(variable)
+            for key, variable in _find_setting_variables(optimizer).items()
+        }
+    # Round to float32, as a legacy optimizer does when it moves its numbers into variables.
     return {
         key: float(np.float32(value)) if type(value) is float else value
         for key, value in config.items()

@@ -50,7 +50,7 @@ def hides_variables(part: Any) -> bool:
     return False
 
 
-def list_seed_variables(part: Any) -> list[Any]:
+def list_seed_variables(part: Any) -> list[tf.Variable]:
     """Return the state of the random layers in a part, which its ``variables`` leave out."""
     if not isinstance(part, tf.Module):
         return []
@@ -61,27 +61,29 @@ def list_seed_variables(part: Any) -> list[Any]:
     return [generator.state for generator in generators if generator is not None]
 
 
-def optimizer_settings(optimizer: Any) -> list[Any]:
+def optimizer_settings(optimizer: Any) -> list[tf.Variable]:
     """Return the learning rate and the loss scale, which an optimizer's ``variables`` leave out."""
     inner = getattr(optimizer, "inner_optimizer", optimizer)
-    found = [getattr(inner, "_learning_rate", None), *getattr(inner, "_hyper", {}).values()]
+    settings = [getattr(inner, "_learning_rate", None), *getattr(inner, "_hyper", {}).values()]
     if tf_keras is not None and isinstance(optimizer, tf_keras.mixed_precision.LossScaleOptimizer):
         children = tf.train.TrackableView.children  # by their names in TensorFlow's checkpoints
-        found += children(children(optimizer)["loss_scale"]).values()
-    return [value for value in found if isinstance(value, tf.Variable)]
+        settings += children(children(optimizer)["loss_scale"]).values()
+    return [value for value in settings if isinstance(value, tf.Variable)]
 
 
-def start_at_epoch(model: Any, epoch: int) -> None:
+def start_at_epoch(model: tf_keras.Model, epoch: int) -> None:
     """Make the running ``fit`` start at ``epoch``. It asks once, after ``on_train_begin``."""
 
-    def counters(*_: Any) -> tuple[int, int]:
+    def get_initial_epoch_and_step(*_: Any) -> tuple[int, int]:
         undo.close()
         return epoch, 0
 
-    undo = LEGACY_RESUME.replace(model, _maybe_load_initial_counters_from_ckpt=counters)
+    undo = LEGACY_RESUME.replace(
+        model, _maybe_load_initial_counters_from_ckpt=get_initial_epoch_and_step
+    )
 
 
-def call_after_tracing(model: Any, action: Callable[[], None]) -> None:
+def call_after_tracing(model: tf_keras.Model, action: Callable[[], None]) -> None:
     """Call ``action`` before the next training step, once tracing has created the metrics.
 
     An eager model never calls it.
@@ -98,17 +100,17 @@ def call_after_tracing(model: Any, action: Callable[[], None]) -> None:
         undo = LEGACY_RESUME.replace(model, train_function=first_step)
 
 
-def correct_batch_logs(model: Any, logs: dict[str, float]) -> dict[str, float]:
-    """Undo a mistake of ``fit`` on several workers: each replica returns a metric's result for all
-    of them, and it adds these up.
+def correct_batch_logs(model: tf_keras.Model, logs: dict[str, float]) -> dict[str, float]:
+    """Return the logs of a batch without a mistake that ``fit`` makes on several workers.
+
+    Each replica returns a metric's result for all of them, and ``fit`` adds these up.
     """
     strategy = model.distribute_strategy
-    if not isinstance(
-        strategy, tf.distribute.MultiWorkerMirroredStrategy
-    ) or model.distribute_reduction_method not in ("auto", "sum"):
+    is_multi_worker = isinstance(strategy, tf.distribute.MultiWorkerMirroredStrategy)
+    if not is_multi_worker or model.distribute_reduction_method not in ("auto", "sum"):
         return logs
-    summed = {metric.name for metric in model.metrics}
+    metric_names = {metric.name for metric in model.metrics}
     return {
-        name: value / strategy.num_replicas_in_sync if name in summed else value
+        name: value / strategy.num_replicas_in_sync if name in metric_names else value
         for name, value in logs.items()
     }

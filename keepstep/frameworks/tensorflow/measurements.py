@@ -19,24 +19,26 @@ _OPERATION = re.compile(r"[^:]+:(\w+)")  # name and type
 _ONLY_WAITS = re.compile(r"\w*(Recv|PartitionedCall|While|If|Case)")  # for other threads
 
 
-def gradient_bytes(parts: Collection[Any], optimizers: int) -> int | None:
+def gradient_bytes(parts: Collection[Any], optimizer_count: int) -> int | None:
     """Return the size of the trainable variables.
 
     Return None if there are more models than optimizers, because one may be a teacher or an
     average.
     """
-    models = [
-        found
+    variables_by_model = [
+        trainable
         for part in parts
-        if hasattr(type(part), "trainable_variables") and (found := part.trainable_variables)
+        if hasattr(type(part), "trainable_variables") and (trainable := part.trainable_variables)
     ]
-    single = [
+    single_variables = [
         part for part in parts if isinstance(unwrap_variable(part), tf.Variable) and part.trainable
     ]
-    if len(models) > max(1, optimizers):
+    if len(variables_by_model) > max(1, optimizer_count):
         return None
     variables = {
-        id(variable): variable for group in (*models, single) for variable in group
+        id(variable): variable
+        for group in (*variables_by_model, single_variables)
+        for variable in group
     }.values()
     sizes = ((math.prod(variable.shape), tf.as_dtype(variable.dtype)) for variable in variables)
     return sum(count * dtype.size for count, dtype in sizes if dtype.is_floating) or None
@@ -49,43 +51,45 @@ def read_trace_events(file: Path) -> Iterator[TraceEvent]:
     on_cpu = not tf.config.get_visible_devices("GPU")
     for plane in XSpace.FromString(file.read_bytes()).planes:
         names = {number: metadata.name for number, metadata in plane.event_metadata.items()}
-        marks = {number: name for number, name in names.items() if name == STEP_MARK}
-        operations = _types(names) if on_cpu and plane.name == HOST else {}
+        step_marks = {number: name for number, name in names.items() if name == STEP_MARK}
+        operations = _find_operation_types(names) if on_cpu and plane.name == HOST else {}
         for lane, line in enumerate(plane.lines):
             has_kernels = plane.name.startswith(GPU) and line.name.startswith(STREAM)
-            wanted = (
-                names
-                if has_kernels
-                else marks
-                if line.name.startswith("tf_data")
-                else marks | operations
-            )
+            if has_kernels:
+                wanted_names = names
+            elif line.name.startswith("tf_data"):  # loading data is not training
+                wanted_names = step_marks
+            else:
+                wanted_names = step_marks | operations
             for event in line.events:
-                if event.metadata_id in wanted:
-                    start = line.timestamp_ns + event.offset_ps // 1000
+                if event.metadata_id in wanted_names:
+                    start_ns = line.timestamp_ns + event.offset_ps // 1000
                     yield TraceEvent(
                         plane.name,
                         lane,
-                        wanted[event.metadata_id],
-                        start,
-                        start + event.duration_ps // 1000,
+                        wanted_names[event.metadata_id],
+                        start_ns,
+                        start_ns + event.duration_ps // 1000,
                     )
 
 
-def _types(names: dict[int, str]) -> dict[int, str]:
-    found = {
+def _find_operation_types(names: dict[int, str]) -> dict[int, str]:
+    """Return the type of each event that is an operation, by its id, unless that only waits."""
+    type_by_id = {
         number: match[1] for number, name in names.items() if (match := _OPERATION.fullmatch(name))
     }
-    return {number: kind for number, kind in found.items() if not _ONLY_WAITS.fullmatch(kind)}
+    return {number: kind for number, kind in type_by_id.items() if not _ONLY_WAITS.fullmatch(kind)}
 
 
-def prepare_all_reduce(strategy: Any, values: Any) -> PreparedAllReduce:
+def prepare_all_reduce(
+    strategy: tf.distribute.Strategy, values: np.ndarray[Any, Any]
+) -> PreparedAllReduce:
     """Put a float32 vector on this rank's devices, ready to be summed over all ranks."""
-    local = len(strategy.extended.worker_devices)
-    copies = strategy.run(lambda: tf.identity(values / local))
+    local_device_count = len(strategy.extended.worker_devices)
+    copies = strategy.run(lambda: tf.identity(values / local_device_count))
 
-    def on_replica(copy: Any) -> Any:
-        # An argument has no device.
+    def on_replica(copy: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
+        # An argument has no device, so ``identity`` puts it on this replica's.
         total = tf.distribute.get_replica_context().all_reduce("SUM", tf.identity(copy))
         return total, total[0]
 
@@ -94,9 +98,9 @@ def prepare_all_reduce(strategy: Any, values: Any) -> PreparedAllReduce:
         autograph=False,
     )
 
-    def run() -> Any:
-        total, first = graph(copies)[0]
-        first.numpy()  # waits for the GPU
+    def run() -> tf.Tensor:
+        total, first_element = graph(copies)[0]
+        first_element.numpy()  # waits for the GPU
         return total
 
     return PreparedAllReduce(run, np.asarray)

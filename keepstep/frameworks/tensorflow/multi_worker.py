@@ -26,7 +26,7 @@ CONNECT_S = 1.0
 RETRY_S = 0.01
 
 
-def join_workers(place: RankPosition) -> Any:
+def join_workers(place: RankPosition) -> tf.distribute.MultiWorkerMirroredStrategy:
     """Return the strategy once all workers listen.
 
     Raises StateError if the script has already started TensorFlow.
@@ -42,15 +42,16 @@ def join_workers(place: RankPosition) -> Any:
         )
     gpus = tf.config.list_physical_devices("GPU")
     if gpus:
-        tf.config.set_visible_devices(
-            gpus[place.local_rank % len(gpus) :: place.local_world_size], "GPU"
-        )
-    context.context().configure_coordination_service(service_type="")
+        own_gpus = gpus[place.local_rank % len(gpus) :: place.local_world_size]
+        tf.config.set_visible_devices(own_gpus, "GPU")
+    context.context().configure_coordination_service(service_type="")  # turns it off
     WORKERS.replace(CollectiveAllReduceExtended, _enable_check_health=False)
     # By default, gradients go through gRPC even between GPUs. NCCL refuses ranks that share one.
-    ways = tf.distribute.experimental.CommunicationImplementation
+    implementations = tf.distribute.experimental.CommunicationImplementation
     options = tf.distribute.experimental.CommunicationOptions(
-        implementation=ways.NCCL if len(gpus) >= place.local_world_size else ways.AUTO
+        implementation=implementations.NCCL
+        if len(gpus) >= place.local_world_size
+        else implementations.AUTO
     )
     strategy = tf.distribute.MultiWorkerMirroredStrategy(communication_options=options)
     peers = strategy.cluster_resolver.cluster_spec().job_tasks("worker")
@@ -75,12 +76,12 @@ def wait_for_peer(peer: str) -> None:
             time.sleep(RETRY_S)
 
 
-def refuse_keras_3_fit(strategy: Any) -> None:
+def refuse_keras_3_fit(strategy: tf.distribute.Strategy) -> None:
     """Make ``fit`` of a Keras 3 model in the strategy's scope explain the problem, instead of
     failing deep inside TensorFlow.
     """
 
-    def fit(original: Any, model: Any, /, *args: Any, **options: Any) -> Any:
+    def fit(original: Any, model: keras.Model, /, *args: Any, **options: Any) -> Any:
         if model.distribute_strategy is strategy:
             raise StateError(KERAS_3_FIT)
         return original(model, *args, **options)

@@ -23,29 +23,35 @@ from keepstep.frameworks.tensorflow.multi_worker import refuse_keras_3_fit, wait
 from keepstep.protocol.rank_config import RankConfig, RankPosition
 from keepstep.state.rank_local import RankLocalState
 
-ALONE = ("chief", "worker", "ps")  # the roles that one process plays without a job
+STANDALONE_ROLES = ("chief", "worker", "ps")  # the roles that one process plays without a job
 
 
 class ParameterServerAdapter(TensorFlowAdapter):
     """The chief's adapter."""
 
-    def __init__(self, strategy: Any, servers: Sequence[Any]) -> None:
-        super().__init__("parameter_server", None)
+    def __init__(
+        self,
+        strategy: tf.distribute.ParameterServerStrategy,
+        servers: Sequence[tf.distribute.Server],
+    ) -> None:
+        super().__init__("parameter_server", devices=None)
         self.strategy = strategy
         self._servers = servers  # they end with their last reference
-        # The script gets the same object.
+        # A strategy has only one coordinator, so the script gets the same object.
         self._coordinator = tf.distribute.coordinator.ClusterCoordinator(strategy)
 
     @classmethod
     def join(cls, environment: RankConfig) -> ParameterServerAdapter:
-        # Else the chief waits for a dead worker, and never hands its work on.
+        """Connect the chief to the workers and parameter servers. Without a job, start them."""
+        # Without this, the chief waits for a dead worker, and never hands its work on.
         os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")
         servers = []
         if "TF_CONFIG" in os.environ:
-            tf.config.set_visible_devices([], "GPU")
+            tf.config.set_visible_devices([], "GPU")  # only the workers compute
         else:
-            os.environ.update(tf_config_variables(_free_addresses(len(ALONE)), 0, ALONE))
-            servers = [_start_server(role, 0) for role in ALONE[1:]]
+            addresses = _free_addresses(len(STANDALONE_ROLES))
+            os.environ.update(tf_config_variables(addresses, rank=0, roles=STANDALONE_ROLES))
+            servers = [_start_server(role, index=0) for role in STANDALONE_ROLES if role != "chief"]
         resolver = tf.distribute.cluster_resolver.TFConfigClusterResolver()
         cluster = resolver.cluster_spec()
         for peer in (*cluster.job_tasks("worker"), *cluster.job_tasks("ps")):
@@ -57,6 +63,7 @@ class ParameterServerAdapter(TensorFlowAdapter):
 
     @classmethod
     def serve(cls, environment: RankConfig) -> object:
+        """Start the server of a worker or a parameter server. Only a worker gets GPUs."""
         os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")
         task = tf.distribute.cluster_resolver.TFConfigClusterResolver()
         require_gpus("TensorFlow", len(tf.config.list_physical_devices("GPU")))
@@ -89,16 +96,18 @@ class ParameterServerAdapter(TensorFlowAdapter):
         super().step_finished()
 
 
-def choose_worker_gpus(gpus: int, place: RankPosition) -> list[int]:
+def choose_worker_gpus(gpu_count: int, place: RankPosition) -> list[int]:
     """Return which of its node's GPUs a worker uses.
 
     TensorFlow requires the same number for all workers.
     """
-    share = min(gpus, max(1, gpus // place.local_world_size))
-    return [(place.local_rank * share + offset) % gpus for offset in range(share)]
+    share = min(gpu_count, max(1, gpu_count // place.local_world_size))
+    return [(place.local_rank * share + offset) % gpu_count for offset in range(share)]
 
 
-def _start_server(role: str, index: int, config: Any = None) -> Any:
+def _start_server(
+    role: str, index: int, config: tf.compat.v1.ConfigProto | None = None
+) -> tf.distribute.Server:
     cluster = tf.distribute.cluster_resolver.TFConfigClusterResolver().cluster_spec()
     server = tf.distribute.Server(
         cluster, job_name=role, task_index=index, protocol="grpc", config=config

@@ -6,7 +6,7 @@ An undisturbed run computes what it would without KeepStep.
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import tensorflow as tf
@@ -23,6 +23,9 @@ from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.protocol.rank_config import RankConfig
 from keepstep.reasons import EventReason
 from keepstep.state.tree import StateError, flatten_tree
+
+if TYPE_CHECKING:
+    import keras
 
 _SKIPPED = (
     "KeepStep skipped a fit that had finished before the restart. "
@@ -44,8 +47,17 @@ _PARTLY_RESTORED = (
 MAX_FITS_PER_STAGE = 1000  # each snapshot holds the callbacks' state of them all
 _FIT_COUNT = "fit_count"
 _STEP_DOWN = "step_down"  # in the memory of a stage, which may have many fits
-# By model, with reason and remedy.
-_abandoned: WeakKeyDictionary[Any, tuple[StepDownHandler, str, str]] = WeakKeyDictionary()
+
+
+class _Abandonment(NamedTuple):
+    """Why KeepStep has given up taking snapshots of a model."""
+
+    step_down: StepDownHandler
+    reason: str
+    remedy: str
+
+
+_abandoned: WeakKeyDictionary[keras.Model, _Abandonment] = WeakKeyDictionary()
 
 
 class _PassiveTensorFlowAdapter(TensorFlowAdapter):
@@ -57,32 +69,40 @@ class _PassiveTensorFlowAdapter(TensorFlowAdapter):
         return cls("none", None)
 
 
-def check_state(model: Any) -> None:
+def check_state(model: keras.Model) -> None:
     """Raise an error if a snapshot of the model would fail."""
     run = keepstep.run._started
     if run is not None and not isinstance(run._session.framework, TensorFlowAdapter):
         raise StateError("this process takes snapshots of another framework")
-    if model in _abandoned or (run is not None and run._session.stage.parts.get("model") is model):
+    if model in _abandoned:
         return
-    shared, own = TensorFlowAdapter("none", None).capture({"model": model})
-    flatten_tree((shared, own.tree()))
+    is_already_saved = run is not None and run._session.stage.parts.get("model") is model
+    if is_already_saved:
+        return
+    replicated, rank_local = TensorFlowAdapter("none", None).capture({"model": model})
+    flatten_tree((replicated, rank_local.tree()))
 
 
-def fit_with_snapshots(call: FitCall) -> Any:
-    """Return the result of the fit. Raises SystemExit if the job is being stopped."""
+def fit_with_snapshots(call: FitCall) -> keras.callbacks.History:
+    """Run the fit with our callback, or with backups if we have given up the model's snapshots.
+
+    Raises SystemExit if the job is being stopped.
+    """
     run = keepstep.run.current_or_start("tensorflow", _PassiveTensorFlowAdapter)
     model = call.model
     adapter = run._session.framework
     assert isinstance(adapter, TensorFlowAdapter)
     if isinstance(adapter, _PassiveTensorFlowAdapter):
-        run.strategy = adapter.strategy = model.distribute_strategy
-    main = getattr(model, "optimizer", None)
-    optimizers = {
+        adapter.strategy = model.distribute_strategy
+        run.strategy = adapter.strategy
+    main_optimizer = getattr(model, "optimizer", None)
+    extra_optimizers = {
         f"model_{name}": value
         for name, value in vars(model).items()
-        if is_optimizer(value) and value is not main
+        if is_optimizer(value) and value is not main_optimizer
     }
-    callback = _AutomaticKeepStep(run, **optimizers)
+    callback = _AutomaticKeepStep(run, **extra_optimizers)
+    # Each of the next two steps may abandon the model.
     if model not in _abandoned and callback.begins_stage(model):
         _prepare_stage(run, call)
     if model not in _abandoned:
@@ -109,47 +129,53 @@ def fit_with_snapshots(call: FitCall) -> Any:
 
 
 def _prepare_stage(run: keepstep.run.Run, call: FitCall) -> None:
+    """Set up the stage of a new model. Abandon the model if it stepped down before the restart."""
     run._session.end_stage()
-    run._session.stages.upcoming = hyperparameters = describe_keras(
-        call.model, call.arguments["batch_size"]
-    )
-    step_down = run._session.stage.memory[_STEP_DOWN] = StepDownHandler(hyperparameters)
+    hyperparameters = describe_keras(call.model, call.arguments["batch_size"])
+    run._session.stages.upcoming = hyperparameters
+    step_down = StepDownHandler(hyperparameters)
+    run._session.stage.memory[_STEP_DOWN] = step_down
     run._session.stage.memory[_FIT_COUNT] = 0
     earlier = step_down.recall()
     if earlier and step_down.repeat(earlier, has_checkpoint=False):
-        _abandoned[call.model] = step_down, earlier.reason, earlier.remedy
+        _abandoned[call.model] = _Abandonment(step_down, earlier.reason, earlier.remedy)
 
 
-def _count_fit(run: keepstep.run.Run, model: Any) -> None:
+def _count_fit(run: keepstep.run.Run, model: keras.Model) -> None:
     """Give up the model's snapshots after too many fits, as in reinforcement learning."""
     memory = run._session.stage.memory
     memory[_FIT_COUNT] += 1
     if memory[_FIT_COUNT] > MAX_FITS_PER_STAGE:
         memory[_STEP_DOWN].has_abandoned = True
         reason = f"KeepStep takes snapshots of only the first {MAX_FITS_PER_STAGE} fits of a model"
-        _abandoned[model] = memory[_STEP_DOWN], reason, "Call run.restore and run.step in your loop"
+        remedy = "Call run.restore and run.step in your loop"
+        _abandoned[model] = _Abandonment(memory[_STEP_DOWN], reason, remedy)
 
 
 class _AutomaticKeepStep(KeepStep):
+    """The callback that KeepStep adds by itself. If a snapshot fails, training goes on without."""
+
     is_automatic = True
     _step_down: StepDownHandler
 
     def _guard(self) -> AbstractContextManager[None]:
-        if self._run.world_size > 1:  # workers have no way to tell each other
+        """Return a context that gives up the snapshots on our errors, instead of raising them."""
+        if self._run.world_size > 1:  # the workers could not agree on giving up
             return nullcontext()
         self._step_down = self._run._session.stage.memory[_STEP_DOWN]
         return self._step_down.guard(self._run._session, self._fall_back)
 
     def _fall_back(self, reason: str, remedy: str) -> None:
-        _abandoned[self.model] = self._step_down, reason, remedy
-        self._ending.close()
-        self._list.callbacks = self._all[1:-1]
+        """Give up the model's snapshots, and take our callbacks out of the running fit."""
+        _abandoned[self.model] = _Abandonment(self._step_down, reason, remedy)
+        self._eval_phase.close()
+        self._callback_list.callbacks = self._other_callbacks()
         self._step_down.announce(ProtectionReport(ProtectionLevel.NONE, reason, remedy))
 
     def _restore(self) -> bool:
         with self._guard():
             return super()._restore()
-        return False
+        return False  # the guard has caught an error
 
     def on_train_begin(self, logs: Any = None) -> None:
         if self.model in _abandoned:  # Keras is still going through its old list of callbacks
@@ -173,6 +199,7 @@ class _AutomaticKeepStep(KeepStep):
             super().on_train_batch_end(batch, logs)
 
     def _accept_variables(self) -> None:
+        """Add the variables that the first batch created to the state. Warn if any start over."""
         session = self._run._session
         assert isinstance(session.framework, TensorFlowAdapter)
         session.framework.check_restored()

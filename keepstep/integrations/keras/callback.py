@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import astuple, dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 import tensorflow as tf
@@ -38,11 +38,14 @@ from keepstep.reasons import EventReason
 from keepstep.run import Run
 from keepstep.state.tree import StateError
 
+if TYPE_CHECKING:
+    import keras
+
 REPLAY_LIMIT_S = 120.0  # for reading finished epochs again
 # Stops Keras's loop over batches like True does, but differs from a True that another callback set.
 _END_OF_EPOCH = "end of epoch"
 # Models that have begun a stage; two that take turns would begin stages without end.
-_trained: WeakSet[Any] = WeakSet()
+_models_with_stage: WeakSet[Any] = WeakSet()
 _CSV_LOGGERS = tuple(package.callbacks.CSVLogger for package in legacy_keras.PACKAGES)
 _LOST_MODEL = (
     "The model of this fit is not saved, so a restart loses it. Pass it to run.restore(model=model)"
@@ -100,46 +103,54 @@ class KeepStep(legacy_keras.DualKerasCallback):
     def __init__(self, run: Run, **parts: Any) -> None:
         super().__init__()
         self._run = run
-        self._named = parts
-        self._data: Batches | None = None
-        self._list: Any = None  # keras.callbacks.CallbackList of this fit
+        self._named_parts = parts
+        self._batches: Batches | None = None
+        self._callback_list: Any = None  # keras.callbacks.CallbackList of this fit
         self._history: Any = None
-        self._all: list[Any] = []  # its callbacks
-        self._others = AttributeTracker({}, {}, run._session.warn)
-        # Also has what ``on_train_begin`` creates, because a skipped fit does not call it.
-        self._whole_fit = self._others
+        # The fit's callbacks: ``_FirstCallback``, then all others, then this one.
+        self._all_callbacks: list[keras.callbacks.Callback] = []
+        self._callback_tracker = AttributeTracker({}, {}, run._session.warn)
+        # This tracker also saves what the callbacks create in ``on_train_begin``, because a skipped
+        # fit does not call that.
+        self._whole_fit_tracker = self._callback_tracker
         self._saved: dict[str, Any] | None = None  # restored state, until the first batch
-        self._earlier_fits = 0
-        self._first_epoch: int | None = None
+        self._earlier_fits = 0  # how many fits of this stage came before this one
+        self._first_epoch: int | None = None  # where Keras must start; None leaves that to Keras
         self.skipped = False
         self._position = FitPosition()
         # None if another loop than Keras's ``fit`` calls the callbacks.
         self._input: FitInput | None = None
-        self._patches = ExitStack()  # last until the fit ends
-        # Logs of the last batch of an epoch, until it counts.
+        self._patches = ExitStack()  # undoes them when the fit ends
+        # The logs of an epoch's last batch, until ``on_epoch_end`` counts it as a step.
         self._last_batch_logs: dict[str, Any] | None = None
-        self._logs: dict[str, float] = {}  # of the last epoch
-        self._ending = ExitStack()  # closes the phase "eval"
+        self._epoch_logs: dict[str, float] = {}  # of the last epoch
+        self._eval_phase = ExitStack()  # closes the phase "eval"
 
-    def join_list(self, callback_list: Any) -> None:
+    def join_list(self, callback_list: keras.callbacks.CallbackList) -> None:
         """Move to the end of the callback list, and put a helper at its start."""
-        self._list, self._history = callback_list, getattr(self.model, "history", None)
+        self._callback_list = callback_list
+        self._history = getattr(self.model, "history", None)
         others = [
             callback
-            for callback in self._list.callbacks
+            for callback in self._callback_list.callbacks
             if callback is not self and not isinstance(callback, _FirstCallback)
         ]
-        self._list.callbacks = self._all = [_FirstCallback(self), *others, self]
+        self._all_callbacks = [_FirstCallback(self), *others, self]
+        self._callback_list.callbacks = self._all_callbacks
 
-    def run_fit(self, call: FitCall) -> Any:
+    def _other_callbacks(self) -> list[keras.callbacks.Callback]:
+        """Return the fit's callbacks without our two, which stand at the ends of the list."""
+        return self._all_callbacks[1:-1]
+
+    def run_fit(self, call: FitCall) -> keras.callbacks.History:
         """Return the result of a fit that has this callback."""
         self._input = FitInput(call.arguments, legacy_keras.is_layer(call.model))
-        first = int(call.arguments["initial_epoch"])
-        self._position = FitPosition(first, first)
+        initial_epoch = int(call.arguments["initial_epoch"])
+        self._position = FitPosition(first_epoch=initial_epoch, epoch=initial_epoch)
         self._first_epoch = None
         # A replay may have to begin earlier, and Keras cannot go back to epoch 0.
-        if first and self._run._session.environment.restore:
-            self._first_epoch = first
+        if initial_epoch and self._run._session.environment.restore:
+            self._first_epoch = initial_epoch
             call.arguments["initial_epoch"] = 0
         if self._run._session.environment.shm and self._run.world_size == 1:
             self._patches.enter_context(self._input.control_shuffle())
@@ -147,17 +158,20 @@ class KeepStep(legacy_keras.DualKerasCallback):
             return call.run()
         finally:
             self._patches.close()
-            self._input = call.model._initial_epoch = None
+            self._input = None
+            call.model._initial_epoch = None
 
-    def fit_without_snapshots(self, call: FitCall, obstacle: ProtectionReport) -> Any:
+    def fit_without_snapshots(
+        self, call: FitCall, obstacle: ProtectionReport
+    ) -> keras.callbacks.History:
         """Run a fit that this callback cannot follow.
 
         Raises StateError if a restart would lose a part that the script has named.
         """
-        parts = [part for name, part in self._named.items() if name != "elastic"]
-        if self._run._session.stage.restored or not all(
-            isinstance(part, Batches) for part in parts
-        ):
+        parts = [part for name, part in self._named_parts.items() if name != "elastic"]
+        # Backups hold only the model. ``Batches`` can do without, because the epoch positions them.
+        are_all_batches = all(isinstance(part, Batches) for part in parts)
+        if self._run._session.stage.restored or not are_all_batches:
             raise StateError(
                 f"fit: {obstacle.reason}, so KeepStep cannot save the parts that you named. "
                 f"{obstacle.remedy}"
@@ -176,40 +190,28 @@ class KeepStep(legacy_keras.DualKerasCallback):
 
     # -- the beginning
 
-    def begins_stage(self, model: Any) -> bool:
+    def begins_stage(self, model: keras.Model) -> bool:
         """Return whether a fit of this model gets a state of its own.
 
-        That of a new model does, such as in the next fold.
+        The fit of a new model does, such as in the next fold of a cross-validation.
         """
-        fits = _fits_of(self._run)
-        if fits.restored:
-            if (
-                self._run._session.stages.is_automatic
-                and model is not self._run._session.stage.parts.get("model")
-            ):
-                return True  # the number of such stages has a limit
-            return (
-                model not in _trained
-                or self._run._session.stage.memory[IS_AUTOMATIC] != self.is_automatic
-            )
-        return not self._run._session.stage.restored
+        session = self._run._session
+        if not _fits_of(self._run).restored:
+            # If the script has called ``run.restore`` itself, the fit belongs to that stage.
+            return not session.stage.restored
+        if session.stages.is_automatic and model is not session.stage.parts.get("model"):
+            return True  # even for an earlier model, because the number of such stages has a limit
+        is_new_model = model not in _models_with_stage
+        return is_new_model or session.stage.memory[IS_AUTOMATIC] != self.is_automatic
 
     def begin(self) -> None:
-        """Restore the state and find where to resume, before any other callback learns that
-        training begins.
-        """
+        """Restore the state and find where to resume, before the other callbacks begin."""
         refuse_keras_backend("KeepStep callback")
-        # A variable in tf_keras.
-        executions = int(tf.convert_to_tensor(getattr(self.model, "steps_per_execution", 1)))
-        if executions != 1:
-            raise StateError(
-                f"steps_per_execution is {executions}, but KeepStep counts every step. "
-                "Set it to 1 in model.compile"
-            )
+        self._require_single_steps()
         run = self._run
-        fresh = self.begins_stage(self.model)
+        is_new_stage = self.begins_stage(self.model)
         source = self._input.find_batches() if self._input and not self.is_automatic else None
-        if fresh:
+        if is_new_stage:
             run._session.end_stage()
             if not self._restore():
                 return
@@ -217,83 +219,102 @@ class KeepStep(legacy_keras.DualKerasCallback):
                 "fits": _StageFits(restored=True),
                 IS_AUTOMATIC: self.is_automatic,
             }
-            _trained.add(self.model)
+            _models_with_stage.add(self.model)
         self._warn_about_unsaved(source)
+        self._adopt_data(source)
+
         stage = run._session.stage
-        self._data = next(
-            (
-                part
-                for part in stage.parts.values()
-                if isinstance(part, Batches) and source in (None, part)
-            ),
-            None,
-        )
-        if source is None and self._data is None and run._session.environment.shm:
-            risk = self._input.find_risk() if self._input else _OWN_LOOP
-            if risk:
-                run._session.warn(EventReason.STATE_NOT_SAVED, risk, risk)
-        if source is not None and not legacy_keras.is_layer(self.model):
-            fetch_in_graph(self.model)
-        past = _fits_of(run).finished
-        self._earlier_fits = len(past)
+        self._earlier_fits = len(_fits_of(run).finished)
         self.skipped = False
         self._saved = None
-        if run.should_stop:  # during an earlier fit
+        if run.should_stop:  # the job was stopped during an earlier fit
             self._skip()
             return
-        if past:  # the script may have compiled the model again
+        if self._earlier_fits:  # the script may have compiled the model again
             stage.accept_changes()
-        self._whole_fit = self._track_callbacks(lambda *_: None)
+        self._whole_fit_tracker = self._track_callbacks(warn=lambda *_: None)
         saved = stage.attach("fit", self._state)
         if saved is not None:
             self._load(saved)
-        elif fresh and self._data is not None:
-            self._first_epoch = self._data.epoch or self._first_epoch
+        elif is_new_stage and self._batches is not None:
+            self._first_epoch = self._batches.epoch or self._first_epoch
+
+    def _require_single_steps(self) -> None:
+        # In tf_keras, this setting is a variable.
+        executions = int(tf.convert_to_tensor(getattr(self.model, "steps_per_execution", 1)))
+        if executions != 1:
+            raise StateError(
+                f"steps_per_execution is {executions}, but KeepStep counts every step. "
+                "Set it to 1 in model.compile"
+            )
+
+    def _adopt_data(self, source: Batches | None) -> None:
+        """Find the saved ``Batches`` that this fit reads, or warn if a restart may reorder data.
+
+        ``source`` is the ``Batches`` behind the fit's dataset, if we have recognized one.
+        """
+        session = self._run._session
+        self._batches = None
+        for part in session.stage.parts.values():
+            if isinstance(part, Batches) and source in (None, part):
+                self._batches = part
+                break
+        if source is None and self._batches is None and session.environment.shm:
+            risk = self._input.find_risk() if self._input else _OWN_LOOP
+            if risk:
+                session.warn(EventReason.STATE_NOT_SAVED, risk, risk)
+        if source is not None and not legacy_keras.is_layer(self.model):
+            fetch_in_graph(self.model)
 
     def _load(self, saved: dict[str, Any]) -> None:
-        """Take over this fit's part of the saved state.
+        """Skip or resume this fit, as the saved result of ``_state`` demands.
 
         Release 0.2 saved no positions and no seed.
         """
         fits = _fits_of(self._run)
-        first = self._position.first_epoch
         fits.seed = saved.get("seed", fits.seed)
-        if len(saved["past"]) > self._earlier_fits:  # this fit had finished before the restart
-            self._position = (
-                FitPosition(*saved["ends"][self._earlier_fits])
-                if "ends" in saved
-                else FitPosition(first, first + 1)
-            )
-            self._whole_fit.load_state_dict(saved["past"][self._earlier_fits])
+        fit_index = self._earlier_fits
+        interrupted_fit_index = len(saved["past"])
+        if fit_index < interrupted_fit_index:  # this fit had finished before the restart
+            if "ends" in saved:
+                self._position = FitPosition(*saved["ends"][fit_index])
+            else:
+                first_epoch = self._position.first_epoch
+                self._position = FitPosition(first_epoch, epoch=first_epoch + 1)
+            self._whole_fit_tracker.load_state_dict(saved["past"][fit_index])
             self._skip()
-        elif len(saved["past"]) == self._earlier_fits:
+        elif fit_index == interrupted_fit_index:
             self._position = FitPosition(
                 saved.get("first_epoch", 0),
                 saved["epoch"],
                 saved["batch"],
                 saved.get("epoch_length"),
             )
-            self._saved, self._logs = saved, saved["logs"]
+            self._saved = saved
+            self._epoch_logs = saved["logs"]
             self._first_epoch = self.params["epochs"] if saved["stopped"] else saved["epoch"]
-            for logger in self._csv_loggers():
-                if logger.filename in saved["csv"]:  # otherwise CSVLogger would overwrite the file
-                    os.truncate(
-                        logger.filename,
-                        min(saved["csv"][logger.filename], os.path.getsize(logger.filename)),
-                    )
-                    logger.append = True
+            self._rewind_csv_files(saved["csv"])
+
+    def _rewind_csv_files(self, saved_sizes: dict[str, int]) -> None:
+        """Cut the file of each CSVLogger back to its size in the snapshot."""
+        for logger in self._csv_loggers():
+            if logger.filename in saved_sizes:
+                size = min(saved_sizes[logger.filename], os.path.getsize(logger.filename))
+                os.truncate(logger.filename, size)
+                logger.append = True  # otherwise it would overwrite the file
 
     def _restore(self) -> bool:
-        """Return whether the stage has begun."""
-        self._run.restore(model=self.model, **self._named)
+        """Begin a stage with the model and the named parts. Return False if a subclass gave up."""
+        self._run.restore(model=self.model, **self._named_parts)
         return True
 
     def _warn_about_unsaved(self, source: Batches | None) -> None:
+        """Warn if the stage does not save the fit's model, its data ``source``, or a named part."""
         parts = self._run._session.stage.parts
         expected = [(self.model, _LOST_MODEL), (source, _LOST_DATA)]
         expected += [
             (part, _LATE_PART.format(name=name))
-            for name, part in self._named.items()
+            for name, part in self._named_parts.items()
             if name not in (*parts, "elastic")
         ]
         for part, text in expected:
@@ -301,16 +322,16 @@ class KeepStep(legacy_keras.DualKerasCallback):
                 self._run._session.warn(EventReason.STATE_NOT_SAVED, text, text)
 
     def on_train_begin(self, logs: Any = None) -> None:
-        if self._list is None:
+        if self._callback_list is None:
             raise StateError(
                 "KeepStep: pass the callback to model.fit(callbacks=[...]). "
                 "It cannot run inside another callback"
             )
         if not self.skipped:
-            self._others = self._track_callbacks(self._run._session.warn)
+            self._callback_tracker = self._track_callbacks(self._run._session.warn)
         if self._saved is not None:
             self._restore_again(self._saved)
-        if self._input and self._data is None:
+        if self._input and self._batches is None:
             self._prepare_input(self._input)
         self._move_to_first_epoch()
 
@@ -321,20 +342,23 @@ class KeepStep(legacy_keras.DualKerasCallback):
         """
         position = self._position
         epochs = self.params["epochs"]
-        first = position.first_epoch
+        replay_from = position.first_epoch
+        # No epoch is left to train if the fit is skipped, or had ended or stopped early.
         is_over = self._first_epoch is not None and self._first_epoch >= epochs
-        end = min(position.epoch, epochs)
-        if first < end:
+        resume_epoch = min(position.epoch, epochs)
+        if replay_from < resume_epoch:
             if data.is_arrays and (is_over or not data.spans_epochs):
-                first = end - 1  # earlier epochs leave no trace
-            self._first_epoch = first
-            self._replay_epochs(data, replace(position, epoch=end), is_over)
+                replay_from = resume_epoch - 1  # the epochs before do not affect the order
+            self._first_epoch = replay_from
+            self._replay_epochs(data, replace(position, epoch=resume_epoch), is_over)
         if data.needs_seed:
             fits = _fits_of(self._run)
             fits.seed = fits.seed or secrets.randbits(48)
-            data.set_seed(fits.seed + self._earlier_fits, first)
+            data.set_seed(fits.seed + self._earlier_fits, replay_from)
 
     def _replay_epochs(self, data: FitInput, end: FitPosition, is_over: bool) -> None:
+        """Make Keras pass the epochs before ``end`` without training. Then stop if ``is_over``."""
+
         def arrive() -> None:
             self._restore_after_replay(self._saved)
             self.model.stop_training = is_over
@@ -342,19 +366,21 @@ class KeepStep(legacy_keras.DualKerasCallback):
                 text = _SLOW_REPLAY.format(limit=limit_s)
                 self._run._session.warn(EventReason.STATE_CHANGED, text, text)
 
-        # Workers must read in step.
+        # Several workers must read in lockstep, so none of them may give up.
         limit_s = REPLAY_LIMIT_S if self._run.world_size == 1 else math.inf
         replay = EpochReplay(arrive, self._awaits_variables(), data, end, limit_s)
         self._start_replay(replay)
 
     def _start_replay(self, replay: ReplayCallback) -> None:
         self._patches.enter_context(replay.undo)
-        replay.start(self.model, self._list)
+        replay.start(self.model, self._callback_list)
 
     def _awaits_variables(self) -> bool:
+        """Whether the restore must wait until a training step has created the model's variables."""
         return getattr(self._run._session.framework, "awaits_variables", False)
 
     def _restore_after_replay(self, saved: dict[str, Any] | None) -> None:
+        """Load the saved state, because a replay may have trained a step to create variables."""
         adapter: Any = self._run._session.framework
         if self._awaits_variables():
             adapter.awaits_variables = False
@@ -364,10 +390,13 @@ class KeepStep(legacy_keras.DualKerasCallback):
             self._restore_again(saved)
 
     def _move_to_first_epoch(self) -> None:
-        if self._first_epoch is not None and legacy_keras.is_layer(self.model):
+        """Make Keras start at ``_first_epoch``, if that is set."""
+        if self._first_epoch is None:
+            return
+        if legacy_keras.is_layer(self.model):
             legacy_keras.start_at_epoch(self.model, self._first_epoch)
             self.model.history = self._history  # ``fit`` returns it, even if no epoch is left
-        elif self._first_epoch is not None:
+        else:
             # Keras reads this after the callbacks ran. BackupAndRestore sets it too; the last
             # callback wins.
             self.model._initial_epoch = self._first_epoch
@@ -375,28 +404,29 @@ class KeepStep(legacy_keras.DualKerasCallback):
     def _skip(self) -> None:
         """Skip this fit, without calling any other callback."""
         self._first_epoch = self.params["epochs"]
-        del self._all[1:-1]
+        del self._all_callbacks[1:-1]  # our two stay; Keras holds this same list
         self.skipped = True
 
     def _track_callbacks(self, warn: Callable[[EventReason, str, str], None]) -> AttributeTracker:
+        """Return a tracker that saves what the other callbacks change from now on."""
         parts = self._run._session.stage.parts | {
             "fit.model": self.model,
             "fit.optimizer": getattr(self.model, "optimizer", None),
         }
-        self._run._session.stage.saves_attributes_of(self._all[1:-1])
-        return AttributeTracker(name_by_class(self._all[1:-1]), parts, warn)
+        self._run._session.stage.saves_attributes_of(self._other_callbacks())
+        return AttributeTracker(name_by_class(self._other_callbacks()), parts, warn)
 
     def _restore_again(self, saved: dict[str, Any]) -> None:
         """Restore again: callbacks may have changed the state in ``on_train_begin`` or
         ``on_epoch_begin``.
         """
         self._run._session.stage.reapply()
-        self._others.load_state_dict(saved["callbacks"])
+        self._callback_tracker.load_state_dict(saved["callbacks"])
 
-    def _csv_loggers(self) -> list[Any]:
+    def _csv_loggers(self) -> list[keras.callbacks.CSVLogger]:
         return [
             logger
-            for logger in self._all
+            for logger in self._all_callbacks
             if isinstance(logger, _CSV_LOGGERS) and os.path.isfile(logger.filename)
         ]
 
@@ -408,7 +438,9 @@ class KeepStep(legacy_keras.DualKerasCallback):
         self._saved = None
         if saved is None or not saved["batch"]:
             return
-        if self._data is not None:
+        # The restart came in the middle of this epoch. ``Batches`` is at its position already, but
+        # any other data must be read up to there.
+        if self._batches is not None:
             self._continue_epoch(saved)
         elif self._input:
             batches = min(saved["batch"], self.params.get("steps") or math.inf)
@@ -417,10 +449,11 @@ class KeepStep(legacy_keras.DualKerasCallback):
     def _continue_epoch(self, saved: dict[str, Any]) -> None:
         self._position.batch = saved["batch"]
         self._restore_after_replay(saved)
-        self._restore_metrics(saved["metrics"], self._data)
+        self._restore_metrics(saved["metrics"], self._batches)
 
     def _restore_metrics(self, values: list[list[Any]], data: Batches | None) -> None:
-        # Keras creates some in the first step.
+        """Give the metrics' variables the values that they had in the middle of the epoch."""
+        # Keras creates some of them only in the first step.
         if data is not None and len(self._metric_variables()) < len(values):
             if legacy_keras.is_layer(self.model):
                 legacy_keras.call_after_tracing(
@@ -430,7 +463,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
             self.model._symbolic_build(data_batch=data.peek())
         assign_variables(self._metric_variables(), values)
 
-    def _metric_variables(self) -> list[Any]:
+    def _metric_variables(self) -> list[keras.Variable]:
         return [variable for metric in self.model.metrics for variable in metric.variables]
 
     # -- steps
@@ -441,9 +474,10 @@ class KeepStep(legacy_keras.DualKerasCallback):
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
         self._position.batch += 1
         if self.model.stop_training or self._ends_epoch():
+            # This batch counts as a step only after the validation, in ``on_epoch_end``.
             self._last_batch_logs = dict(logs or {})
-            self._ending.enter_context(self._run.phase("eval"))
-            if self._data is not None and not self.model.stop_training:
+            self._eval_phase.enter_context(self._run.phase("eval"))
+            if self._batches is not None and not self.model.stop_training:
                 # Stop before Keras asks for one batch too many. That would draw random numbers, and
                 # after a restart in the middle of an epoch Keras would take the length of the rest
                 # for the length of every epoch.
@@ -454,18 +488,17 @@ class KeepStep(legacy_keras.DualKerasCallback):
             # The epoch continues after the restart, so the other callbacks must not see it end now.
             self._run._session.save_last_step()
             self.model.stop_training = True
-            self._list.callbacks = [self]
+            self._callback_list.callbacks = [self]
 
     def _batch_metrics(self, logs: dict[str, Any] | None) -> dict[str, float]:
-        return (
-            legacy_keras.correct_batch_logs(self.model, _pick_numbers(logs))
-            if legacy_keras.is_layer(self.model)
-            else _pick_numbers(logs)
-        )
+        metrics = _pick_numbers(logs)
+        if legacy_keras.is_layer(self.model):
+            return legacy_keras.correct_batch_logs(self.model, metrics)
+        return metrics
 
     def _ends_epoch(self) -> bool:
-        if self._data is not None:
-            return self._data.ends_epoch
+        if self._batches is not None:
+            return self._batches.ends_epoch
         return bool(self._position.batch == self.params.get("steps"))
 
     def reset_stop(self) -> None:
@@ -474,50 +507,58 @@ class KeepStep(legacy_keras.DualKerasCallback):
             self.model.stop_training = False
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
-        if self._list.callbacks != self._all:  # the job is being stopped
-            self._list.callbacks = self._all
+        """Move to the next epoch, and count the last batch of this one as a step."""
+        if self._callback_list.callbacks != self._all_callbacks:  # the job is being stopped
+            self._callback_list.callbacks = self._all_callbacks
             return
         position = self._position
-        if position.epoch_length is None and not self.params.get("steps") and self._data is None:
+        is_length_unknown = not self.params.get("steps") and self._batches is None
+        if is_length_unknown and position.epoch_length is None:
             position.epoch_length = position.batch
-        position.epoch, position.batch, self._logs = epoch + 1, 0, _pick_numbers(logs)
-        if self._last_batch_logs is None:
+        self._epoch_logs = _pick_numbers(logs)
+        position.epoch = epoch + 1
+        position.batch = 0
+        if self._last_batch_logs is None:  # no batch is waiting to be counted
             return
-        metrics = self._batch_metrics(self._last_batch_logs) | self._logs
+        metrics = self._batch_metrics(self._last_batch_logs) | self._epoch_logs
         self._last_batch_logs = None
-        self._ending.close()
+        self._eval_phase.close()
         self._run.step(**metrics)
         if self._run.should_stop:
             self._run._session.save_last_step()
             self.model.stop_training = True
 
     def on_test_begin(self, logs: Any = None) -> None:
+        # Otherwise the last batch has begun the phase, and ``on_epoch_end`` ends it.
         if self._last_batch_logs is None:
-            self._ending.enter_context(self._run.phase("eval"))
+            self._eval_phase.enter_context(self._run.phase("eval"))
 
     def on_test_batch_end(self, batch: int, logs: Any = None) -> None:
         PROGRESS.show()
-        if self._list.callbacks != self._all:
+        if self._callback_list.callbacks != self._all_callbacks:
             self.model.stop_evaluating = True  # the job is being stopped
 
     def on_test_end(self, logs: Any = None) -> None:
+        # Otherwise the last batch has begun the phase, and ``on_epoch_end`` ends it.
         if self._last_batch_logs is None:
-            self._ending.close()
+            self._eval_phase.close()
 
     def on_train_end(self, logs: Any = None) -> None:
+        """Keep how this fit ended, so that a restart in a later fit can skip it."""
         self._first_epoch = None
-        ended = self._whole_fit.state_dict()
-        for state in ended.values():
+        final_states = self._whole_fit_tracker.state_dict()
+        for state in final_states.values():
             state.pop("best_weights", None)  # as large as the model, and no longer needed
-        _fits_of(self._run).finished.append(ended)
+        _fits_of(self._run).finished.append(final_states)
         _fits_of(self._run).ends.append(astuple(self._position))
 
     def fill_logs(self, logs: dict[str, Any]) -> None:
         """Fill in the logs for ``on_train_end`` if there was no epoch left to train."""
         if not logs:
-            logs.update(self._logs)
+            logs.update(self._epoch_logs)
 
     def _state(self) -> dict[str, Any]:
+        """Return what each snapshot saves about this fit, and the earlier ones of its stage."""
         return {
             "past": _fits_of(self._run).finished[: self._earlier_fits],
             "ends": _fits_of(self._run).ends[: self._earlier_fits],
@@ -525,9 +566,9 @@ class KeepStep(legacy_keras.DualKerasCallback):
             **vars(self._position),
             "epochs": self.params["epochs"],
             "stopped": bool(self.model.stop_training),
-            "logs": self._logs,
+            "logs": self._epoch_logs,
             "metrics": read_variables(self._metric_variables()),
-            "callbacks": self._others.state_dict(),
+            "callbacks": self._callback_tracker.state_dict(),
             "csv": {
                 logger.filename: os.path.getsize(logger.filename) for logger in self._csv_loggers()
             },
@@ -560,17 +601,24 @@ class _FirstCallback(legacy_keras.DualKerasCallback):
 
 def _pick_numbers(logs: dict[str, Any] | None) -> dict[str, float]:
     """Return the numbers among the logs; other callbacks may add anything."""
-    found = {}
+    numbers = {}
     for name, value in (logs or {}).items():
         try:
-            found[name] = float(value)
+            numbers[name] = float(value)
         except (TypeError, ValueError):
             continue
-    return found
+    return numbers
 
 
-def _set_model(set_model: Any, callback_list: Any, model: Any) -> None:
-    """Show KeepStep its list. Keras calls this once the list is complete."""
+def _set_model(
+    set_model: Callable[..., None],
+    callback_list: keras.callbacks.CallbackList,
+    model: keras.Model | None,
+) -> None:
+    """Wrap ``CallbackList.set_model``, which Keras calls once the list is complete.
+
+    It is how our callback gets to know its list.
+    """
     set_model(callback_list, model)
     for callback in callback_list.callbacks:
         if isinstance(callback, KeepStep) and model is not None:

@@ -10,10 +10,11 @@ from __future__ import annotations
 import inspect
 import os
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.common.user_code import note_trainer_caller
 from keepstep.frameworks.site.sitecustomize import CALLBACKS_VARIABLE
@@ -33,6 +34,11 @@ from keepstep.rank.concurrent_trainings import claim_for_trainer
 from keepstep.rank.step_down import step_down
 from keepstep.state.arrays import isinstance_by_name
 
+if TYPE_CHECKING:
+    from types import ModuleType
+
+    import keras
+
 _ADD_CALLBACK = (
     "Call keepstep.start(), use run.strategy, and add the callback keepstep.keras.KeepStep"
 )
@@ -44,13 +50,16 @@ _unprotected = partial(ProtectionReport, ProtectionLevel.NONE)
 
 
 @cache
-def hook_keras(package: Any) -> None:
+def hook_keras(package: ModuleType) -> None:
     """Wrap ``fit`` of keras or tf_keras. Raises PatchMismatch."""
     FIT.check(Model=package.Model)
     FIT.wrap(package.Model, fit=partial(_fit, package))
 
 
-def _fit(package: Any, fit: Any, model: Any, /, *args: Any, **options: Any) -> Any:
+def _fit(
+    package: ModuleType, fit: Callable[..., Any], model: keras.Model, /, *args: Any, **options: Any
+) -> Any:
+    """Stand in for ``Model.fit``. ``fit`` is the original, and ``package`` is keras or tf_keras."""
     try:
         bound = inspect.signature(fit).bind(model, *args, **options)
     except TypeError:
@@ -61,42 +70,36 @@ def _fit(package: Any, fit: Any, model: Any, /, *args: Any, **options: Any) -> A
     _is_fitting.set(True)
     try:
         bound.apply_defaults()
-        return _protect(FitCall(package, fit, model, dict(list(bound.arguments.items())[1:])))
+        arguments = dict(list(bound.arguments.items())[1:])  # without ``self``
+        return _protect(FitCall(package, fit, model, arguments))
     finally:
         _is_fitting.set(False)
 
 
-def _protect(call: FitCall) -> Any:
-    ours = [
-        callback
-        for callback in call.callbacks
-        if isinstance_by_name(callback, "keepstep.integrations.keras.callback.KeepStep")
-    ]
-    if ours:
-        obstacle = _find_model_obstacle(call)
-        return (
-            ours[0].run_fit(call)
-            if obstacle is None
-            else ours[0].fit_without_snapshots(call, obstacle)
-        )
-    if (
-        not os.environ.get("KEEPSTEP_SHM")
-        or os.environ.get(CALLBACKS_VARIABLE) == "0"
-        or is_left_to_script(is_keras=True)
-    ):
+def _protect(call: FitCall) -> keras.callbacks.History:
+    """Run the fit with the script's KeepStep callback, with automatic protection, or as it is."""
+    for callback in call.callbacks:
+        if isinstance_by_name(callback, "keepstep.integrations.keras.callback.KeepStep"):
+            obstacle = _find_model_obstacle(call)
+            if obstacle is None:
+                return callback.run_fit(call)
+            return callback.fit_without_snapshots(call, obstacle)
+
+    is_in_job = bool(os.environ.get("KEEPSTEP_SHM"))
+    is_turned_off = os.environ.get(CALLBACKS_VARIABLE) == "0"
+    if not is_in_job or is_turned_off or is_left_to_script(is_keras=True):
         return call.run()
     with ExitStack() as undo:
-        for callback in call.callbacks_of("BackupAndRestore"):
+        script_backups = call.callbacks_of("BackupAndRestore")
+        for callback in script_backups:
             undo.enter_context(FIT.wrap(callback, on_train_begin=tolerate_torn_backup))
         if step_aside_in_thread():
             return call.run()
         obstacle = _find_process_obstacle(call)
         if obstacle:
-            step_down(
-                _backed_up(obstacle.reason, obstacle.remedy)
-                if call.callbacks_of("BackupAndRestore")
-                else obstacle
-            )
+            if script_backups:
+                obstacle = _backed_up(obstacle.reason, obstacle.remedy)
+            step_down(obstacle)
             return call.run()
         obstacle = _find_model_obstacle(call) or _find_state_obstacle(call)
         if obstacle:
@@ -128,12 +131,13 @@ def _find_model_obstacle(call: FitCall) -> ProtectionReport | None:
             f"KeepStep cannot take snapshots of Keras on the {backend} backend",
             "Set KERAS_BACKEND to tensorflow",
         )
+    resume_patch = LEGACY_RESUME if call.package.__name__ == "tf_keras" else RESUME
     try:
-        (LEGACY_RESUME if call.package.__name__ == "tf_keras" else RESUME).check(Model=call.model)
+        resume_patch.check(Model=call.model)
     except PatchMismatch as mismatch:
         return _backed_up(f"KeepStep cannot take snapshots, because {mismatch}", _TESTED_VERSION)
     executions = getattr(call.model, "steps_per_execution", None)
-    # A variable in tf_keras.
+    # In tf_keras, this setting is a variable.
     if executions is not None and sys.modules["tensorflow"].convert_to_tensor(executions) != 1:
         return _backed_up(
             "This fit runs several steps at once", "Set steps_per_execution to 1 in model.compile"

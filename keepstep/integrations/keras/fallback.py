@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.integrations.keras.fit_call import FitCall
 from keepstep.integrations.trackers.identity import is_restart
@@ -33,6 +33,9 @@ from keepstep.reasons import EventReason
 from keepstep.state.stage_hyperparameters import find_differences
 from keepstep.state.tree import StateError
 
+if TYPE_CHECKING:
+    import keras
+
 MAX_FITS = 20  # each one leaves its last weights behind
 KEPT_BACKUPS = 2
 TIME_SHARE = 0.05  # that backups may take, unless the job sets checkpoint.snapshot_every_steps
@@ -42,17 +45,20 @@ _INEXACT = (
     "A restart resumes after a saved epoch, but the order of the data, "
     "random numbers and most callbacks start over"
 )
-_fits: Counter[str] = Counter()  # by place in the script
+_fit_counts: Counter[str] = Counter()  # by place in the script
 
 
 def fit_with_backups(
     call: FitCall,
     obstacle: ProtectionReport,
     announce: Callable[[ProtectionReport], None] = step_down,
-) -> Any:
-    """Step down because of ``obstacle``, and return the result of the fit."""
+) -> keras.callbacks.History:
+    """Run a fit that gets no snapshots because of ``obstacle``, with backups if it can have them.
+
+    ``announce`` reports the protection that is left.
+    """
     root = os.environ.get("KEEPSTEP_CHECKPOINT_DIR")
-    if not root or read_environment().place.world_size > 1 or _fits.total() >= MAX_FITS:
+    if not root or read_environment().place.world_size > 1 or _fit_counts.total() >= MAX_FITS:
         reason = (
             f"{obstacle.reason}. It backs up only the first {MAX_FITS} fits of a job with one rank"
         )
@@ -70,19 +76,20 @@ def fit_with_backups(
 
 
 def _name_fit(call: FitCall) -> str:
-    """Return the same name after a restart, unless the script has resumed by itself and asks for
-    other epochs.
+    """Return the name of the folder for this fit's backups, and count the fit.
+
+    It is the same after a restart, unless the script resumes by itself and asks for other epochs.
     """
     key = find_caller().key
     name = (
         f"{key.command}{key.place}{key.loops}"
         f"-{call.arguments['initial_epoch']}-{call.arguments['epochs']}"
     )
-    _fits[name] += 1
-    return f"{name}-{_fits[name]}"
+    _fit_counts[name] += 1
+    return f"{name}-{_fit_counts[name]}"
 
 
-def tolerate_torn_backup(begin: Any, logs: Any = None) -> None:
+def tolerate_torn_backup(begin: Callable[[Any], None], logs: Any = None) -> None:
     """Wrap ``on_train_begin`` of the script's BackupAndRestore.
 
     Otherwise a kill during its save would fail every restart.
@@ -96,7 +103,10 @@ def tolerate_torn_backup(begin: Any, logs: Any = None) -> None:
 
 
 def _warn_started_over(text: str) -> None:
-    """The coordinator cannot notice it, because such a fit may show no steps."""
+    """Report that a fit lost its progress.
+
+    The coordinator cannot notice that by itself, because such a fit may show no steps.
+    """
     print(f"keepstep: {text}", file=sys.stderr, flush=True)
     environment = read_environment()
     if environment.shm:
@@ -110,67 +120,80 @@ def _warn_started_over(text: str) -> None:
 
 
 class _FitBackups:
-    """Each backup is a numbered folder, which gets its name only when it is complete."""
+    """Runs one fit, backs up its weights after epochs, and resumes from the newest backup.
+
+    Each backup is a numbered folder, which gets its name only when it is complete.
+    """
 
     def __init__(self, call: FitCall, folder: Path) -> None:
         self._call = call
         self._folder = folder
+        # Each backup records which start of which job wrote it.
         self._writer = [
             os.environ.get(f"KEEPSTEP_{name}") for name in ("JOB_ID", "ATTEMPT", "GENERATION")
         ]
-        self._logs: list[tuple[int, dict[str, Any]]] = []  # of each finished epoch
-        self._due_at = 0.0
+        self._epoch_logs: list[tuple[int, dict[str, Any]]] = []  # of each finished epoch
+        self._next_backup_at = 0.0
         self._hyperparameters = (
             describe_keras(call.model, call.arguments["batch_size"]).hashes
             if find_caller().key.place
             else ""
         )
 
-    def fit(self) -> Any:
+    def fit(self) -> keras.callbacks.History:
+        """Train the epochs that are left, and return a history that includes the restored ones."""
         call = self._call
         warn_if_place_resumed()
-        self._pass_other_trials()
+        self._choose_folder()
         is_finished = self._restore()
-        earlier = list(self._logs)
+        restored_logs = list(self._epoch_logs)
         if is_finished:
-            history = call.model.history = call.package.callbacks.History()
+            history = call.package.callbacks.History()
+            call.model.history = history
             history.set_model(call.model)
             history.on_train_begin()
         else:
             saver = call.package.callbacks.LambdaCallback(on_epoch_end=self._end_epoch)
-            first_epoch = earlier[-1][0] + 1 if earlier else call.arguments["initial_epoch"]
+            first_epoch = call.arguments["initial_epoch"]
+            if restored_logs:
+                last_epoch, _ = restored_logs[-1]
+                first_epoch = last_epoch + 1
             history = call.run(callbacks=[*call.callbacks, saver], initial_epoch=first_epoch)
             self._save(is_finished=True)
-        for epoch, logs in reversed(earlier):
+        for epoch, logs in reversed(restored_logs):
             history.epoch.insert(0, epoch)
             for name, value in logs.items():
                 history.history.setdefault(name, []).insert(0, value)
         return history
 
-    def _pass_other_trials(self) -> None:
-        """Take the first folder that has no backup with other hyperparameters."""
-        first = self._folder
+    def _choose_folder(self) -> None:
+        """Take the first folder that has no backup with other hyperparameters.
+
+        Such a backup belongs to another trial of a search. The folders are NAME, NAME.1, NAME.2...
+        """
+        first_folder = self._folder
         number = 0
-        names = []
-        while differences := self._compare_newest():
+        changed_names = []
+        while differences := self._find_changed_hyperparameters():
             number = number + 1
-            names = differences
-            self._folder = first.with_name(f"{first.name}.{number}")
-        if names and is_restart() and not self._folder.exists():
+            changed_names = differences
+            self._folder = first_folder.with_name(f"{first_folder.name}.{number}")
+        if changed_names and is_restart() and not self._folder.exists():
             _warn_started_over(
-                OTHER_TRIAL.format(label=find_caller().label, names=", ".join(names))
+                OTHER_TRIAL.format(label=find_caller().label, names=", ".join(changed_names))
             )
 
-    def _compare_newest(self) -> list[str]:
+    def _find_changed_hyperparameters(self) -> list[str]:
+        """Return the names of the hyperparameters that differ in the newest readable backup."""
         for backup in self._list_backups():
             with contextlib.suppress(OSError, ValueError, KeyError):  # ``_restore`` reports it
                 progress = json.loads((backup / _PROGRESS).read_text())
-                is_retry = progress["writer"][0] != self._writer[0]  # it changes values on purpose
-                return (
-                    []
-                    if is_retry
-                    else find_differences(self._hyperparameters, progress["hyperparameters"])
-                )
+                # A writer begins with its job's ID. A retry is another job, and changes values on
+                # purpose.
+                is_retry = progress["writer"][0] != self._writer[0]
+                if is_retry:
+                    return []
+                return find_differences(self._hyperparameters, progress["hyperparameters"])
         return []
 
     def _list_backups(self) -> list[Path]:
@@ -180,7 +203,7 @@ class _FitBackups:
     def _restore(self) -> bool:
         """Load the newest readable backup, and return whether its fit had finished.
 
-        Raises StateError if there are only others.
+        Raises StateError if there are backups, but none is readable.
         """
         backups = self._list_backups()
         for backup in backups:
@@ -197,6 +220,7 @@ class _FitBackups:
                 f"fit: no backup in {self._folder} can be loaded. The log says why. "
                 "To start over, delete that folder"
             )
+        # An earlier start has created the folder below, and ended before its first backup.
         if self._folder.exists():
             _warn_started_over(
                 "A fit started over, because it had no backup yet. "
@@ -207,6 +231,7 @@ class _FitBackups:
         return False
 
     def _load(self, backup: Path) -> bool:
+        """Load one backup, and return whether its fit had finished."""
         call = self._call
         progress = json.loads((backup / _PROGRESS).read_text())
         if progress["writer"] == self._writer:  # not a restart: the job runs the same command twice
@@ -214,7 +239,7 @@ class _FitBackups:
         note_own_resume()
         call.create_variables()
         call.model.load_weights(str(backup / _WEIGHTS))
-        self._logs = progress["logs"]
+        self._epoch_logs = progress["logs"]
         for saver, best in zip(
             call.callbacks_of("ModelCheckpoint"), progress["best"], strict=False
         ):
@@ -222,17 +247,21 @@ class _FitBackups:
         for logger in call.callbacks_of("CSVLogger"):
             logger.append = True
         print(
-            f"keepstep: Resuming this fit after {len(self._logs)} epochs, from {backup}", flush=True
+            f"keepstep: Resuming this fit after {len(self._epoch_logs)} epochs, from {backup}",
+            flush=True,
         )
         return bool(progress["is_finished"])
 
     def _end_epoch(self, epoch: int, logs: dict[str, Any]) -> None:
-        self._logs.append((epoch, dict(logs)))
+        self._epoch_logs.append((epoch, dict(logs)))
         is_last = self._call.model.stop_training or epoch + 1 == self._call.arguments["epochs"]
-        if not is_last and (time.monotonic() >= self._due_at or read_environment().snapshot_every):
+        if is_last:  # ``fit`` saves the final backup
+            return
+        if time.monotonic() >= self._next_backup_at or read_environment().snapshot_every:
             self._save(is_finished=False)
 
     def _save(self, is_finished: bool) -> None:
+        """Write a backup, and schedule the next so that backups take ``TIME_SHARE`` of the time."""
         begun = time.monotonic()
         try:
             self._write(is_finished)
@@ -248,7 +277,7 @@ class _FitBackups:
                     "Check the storage, and try model.save_weights",
                 )
             )
-        self._due_at = begun + (time.monotonic() - begun) / TIME_SHARE
+        self._next_backup_at = begun + (time.monotonic() - begun) / TIME_SHARE
 
     def _write(self, is_finished: bool) -> None:
         draft = self._folder / "draft"
@@ -259,10 +288,10 @@ class _FitBackups:
         progress = {
             "writer": self._writer,
             "is_finished": is_finished,
-            "logs": self._logs,
+            "logs": self._epoch_logs,
             "best": best,
+            "hyperparameters": self._hyperparameters,
         }
-        progress["hyperparameters"] = self._hyperparameters
         (draft / _PROGRESS).write_text(json.dumps(progress, default=_to_json))
         for name in (_WEIGHTS, _PROGRESS):
             with (draft / name).open("rb") as file:

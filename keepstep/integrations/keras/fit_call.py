@@ -7,7 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from types import ModuleType
+
+    import keras
 
 
 @dataclass
@@ -17,16 +22,17 @@ class FitCall:
     ``package`` is keras or tf_keras. ``arguments`` has all of them by name, except for the model.
     """
 
-    package: Any
+    package: ModuleType
     fit: Callable[..., Any]
-    model: Any
+    model: keras.Model
     arguments: dict[str, Any]
 
     @property
-    def callbacks(self) -> list[Any]:
+    def callbacks(self) -> list[keras.callbacks.Callback]:
         return self._unnest(self.arguments["callbacks"])
 
-    def _unnest(self, given: Any) -> list[Any]:
+    def _unnest(self, given: Any) -> list[keras.callbacks.Callback]:
+        """Return a flat list for ``fit``'s argument ``callbacks``, which may be nested or None."""
         if isinstance(given, self.package.callbacks.CallbackList):
             return list(given.callbacks)
         if isinstance(given, dict):
@@ -35,14 +41,16 @@ class FitCall:
             return [callback for item in given for callback in self._unnest(item)]
         return [] if given is None else [given]
 
-    def callbacks_of(self, class_name: str) -> list[Any]:
+    def callbacks_of(self, class_name: str) -> list[keras.callbacks.Callback]:
+        """Return the fit's callbacks of one of Keras's classes, such as "CSVLogger"."""
         return [
             callback
             for callback in self.callbacks
             if isinstance(callback, getattr(self.package.callbacks, class_name, ()))
         ]
 
-    def run(self, **changes: Any) -> Any:
+    def run(self, **changes: Any) -> keras.callbacks.History:
+        """Call the original ``fit``. ``changes`` replace some of the script's arguments."""
         return self.fit(self.model, **self.arguments | changes)
 
     def create_variables(self) -> None:

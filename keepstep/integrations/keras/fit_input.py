@@ -4,7 +4,7 @@ order.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
 
@@ -20,7 +20,7 @@ MAX_ARRAY_BYTES = 64 * 2**20  # the graph holds a copy of the pipeline's arrays
 
 
 # With these, a step would not train the batch at the saved position.
-_REFUSED = {
+_REFUSED_CALLS = {
     "RepeatDataset": ".repeat()",
     "CacheDataset": ".cache()",
     "ShuffleDataset": ".shuffle()",
@@ -57,27 +57,32 @@ class FitInput:
     def __init__(self, arguments: dict[str, Any], is_legacy: bool) -> None:
         self._x = arguments.get("x")
         self._random = tf.compat.v2.random if is_legacy else tf.random
-        self._seed: Any = None
-        self._has_steps = arguments.get("steps_per_epoch") not in (None, -1)
-        self._datasets = list(_walk(self._x))
-        kinds = {path[-1] for _, path in self._datasets}
+        self._seed: Any = None  # the variable that ``control_shuffle`` shuffles by
+        self._has_steps_per_epoch = arguments.get("steps_per_epoch") not in (None, -1)
+        # The last name in each path is the class of that dataset.
+        self._datasets = list(_walk_datasets(self._x))
+        class_names = {path[-1] for _, path in self._datasets}
         self.is_arrays = any(
             tf.is_tensor(leaf) or hasattr(leaf, "ndim") for leaf in tf.nest.flatten(self._x)
         )
         self._shuffle = (
-            arguments.get("shuffle") if self.is_arrays else not kinds.isdisjoint(_RANDOM)
+            arguments.get("shuffle") if self.is_arrays else not class_names.isdisjoint(_RANDOM)
         )
-        self._is_seeded = tf.compat.v1.get_seed(1)[0] != _DEFAULT_SEED or (
-            self.is_arrays and _SEEDS_ARRAYS and not is_legacy
-        )
-        self.has_cache = "CacheDataset" in kinds
-        # An epoch depends on how much of the earlier ones was read.
+        global_seed, _ = tf.compat.v1.get_seed(1)
+        is_seeded_by_keras = self.is_arrays and _SEEDS_ARRAYS and not is_legacy
+        self._is_seeded = global_seed != _DEFAULT_SEED or is_seeded_by_keras
+        self.has_cache = "CacheDataset" in class_names
+        # Whether an epoch depends on how much of the earlier ones was read.
         self.spans_epochs = (
-            self._has_steps or "RepeatDataset" in kinds or (self.is_arrays and is_legacy)
+            self._has_steps_per_epoch
+            or "RepeatDataset" in class_names
+            or (self.is_arrays and is_legacy)
         )
         shuffles = {id(dataset) for dataset, path in self._datasets if path[-1] == "ShuffleDataset"}
+        # Whether the validation reads a shuffle of the training data, and so advances its order.
         self.shares_shuffle = any(
-            id(dataset) in shuffles for dataset, _ in _walk(arguments.get("validation_data"))
+            id(dataset) in shuffles
+            for dataset, _ in _walk_datasets(arguments.get("validation_data"))
         )
 
     def find_batches(self) -> Batches | None:
@@ -90,9 +95,9 @@ class FitInput:
             for dataset, path in self._datasets
             if hasattr(dataset, "keepstep_batches")
         )
-        data, kinds = next(sources, (None, ()))
-        refused = [call for kind, call in _REFUSED.items() if kind in kinds]
-        if data is not None and self._has_steps:
+        data, class_names = next(sources, (None, ()))
+        refused = [call for kind, call in _REFUSED_CALLS.items() if kind in class_names]
+        if data is not None and self._has_steps_per_epoch:
             refused.append("steps_per_epoch")
         if refused:
             raise StateError(
@@ -106,6 +111,7 @@ class FitInput:
         """Return a warning if a restart may get another order."""
         if not self.is_arrays and not self._datasets:
             return _UNKNOWN.format(source=f"a {type(self._x).__name__}")
+        # TensorFlow builds ``from_generator`` from these two classes.
         if any(path[-2:] == ("FlatMapDataset", "TensorDataset") for _, path in self._datasets):
             return _UNKNOWN.format(source="Dataset.from_generator")
         nodes = list(self._read_opaque_nodes())
@@ -113,35 +119,42 @@ class FitInput:
             "deterministic" in node.attr and node.attr["deterministic"].s == b"false"
             for node in nodes
         )
-        if is_unordered or (
-            self._datasets and self._datasets[0][0].options().deterministic is False
-        ):
+        if is_unordered:
             return _UNORDERED
+        if self._datasets:
+            final_dataset, _ = self._datasets[0]
+            if final_dataset.options().deterministic is False:
+                return _UNORDERED
         is_random = self._shuffle or any(node.op.startswith(_RANDOM) for node in nodes)
         return _UNSEEDED if is_random and not self._is_seeded and not self.needs_seed else None
 
-    def _read_opaque_nodes(self) -> Iterator[Any]:
-        for dataset, (*later, kind) in self._datasets:
-            # A graph includes its inputs.
-            if kind.startswith(_OPAQUE) and not any(name.startswith(_OPAQUE) for name in later):
-                yield from read_nodes(
-                    dataset,
-                    [source for source, path in _walk(dataset) if path[-1].startswith("Tensor")],
-                )
+    def _read_opaque_nodes(self) -> Iterator[tf.compat.v1.NodeDef]:
+        """Yield the graph nodes of datasets whose class does not tell if they keep the order."""
+        for dataset, (*consumers, class_name) in self._datasets:
+            # A graph includes its inputs, so an opaque consumer has covered this dataset.
+            is_covered = any(name.startswith(_OPAQUE) for name in consumers)
+            if class_name.startswith(_OPAQUE) and not is_covered:
+                in_memory = [
+                    source
+                    for source, path in _walk_datasets(dataset)
+                    if path[-1].startswith("Tensor")
+                ]
+                yield from read_nodes(dataset, in_memory)
 
     def control_shuffle(self) -> ExitStack:
-        """Make Keras shuffle arrays by ``set_seed`` if the script has no seed.
+        """Make Keras shuffle arrays by ``set_seed`` if the script has no seed. Return the undo.
 
-        A global one would give each epoch the same order.
+        A global seed would give each epoch the same order.
         """
         if self._is_seeded or not self.is_arrays or self._shuffle is not True:
             return ExitStack()
 
-        def shuffle(indices: Any) -> Any:
-            undo.close()
+        def shuffle(indices: tf.Tensor) -> tf.Tensor:
+            undo.close()  # replace only the first call, in which Keras builds its dataset
             with tf.init_scope(), tf.device("/cpu:0"):
                 # A strategy would mirror a tf.Variable.
                 self._seed = ResourceVariable([0, 0], dtype=tf.int64, trainable=False)
+            # The second number of the seed counts the epochs.
             return tf.random.experimental.stateless_shuffle(indices, self._seed.assign_add([0, 1]))
 
         undo = ARRAY_ORDER.replace(
@@ -157,18 +170,20 @@ class FitInput:
         self._seed.assign([seed, first_epoch])
 
 
-def _walk(dataset: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[Any, tuple[str, ...]]]:
+def _walk_datasets(
+    dataset: Any, path: tuple[str, ...] = ()
+) -> Iterator[tuple[Any, tuple[str, ...]]]:
     """Yield a dataset and all that feed it, each with the class names on the way to it."""
     if isinstance(dataset, tf.distribute.DistributedDataset):
-        yield from _walk(getattr(dataset, "_original_dataset", None), path)
+        yield from _walk_datasets(getattr(dataset, "_original_dataset", None), path)
     elif isinstance(dataset, tf.data.Dataset):
         path = (*path, type(dataset).__name__.lstrip("_"))
         yield dataset, path
         for source in dataset._inputs():
-            yield from _walk(source, path)
+            yield from _walk_datasets(source, path)
 
 
-def fetch_in_graph(model: Any) -> None:
+def fetch_in_graph(model: keras.Model) -> None:
     """Make a Keras 3 model use one graph for batches of all sizes.
 
     From 3.16 on, Keras traces a special graph for the first size that it sees. It rounds
@@ -176,18 +191,18 @@ def fetch_in_graph(model: Any) -> None:
     """
     train = model.train_function
     is_from_keras = type(model).make_train_function is keras.Model.make_train_function
-    if (
-        not is_from_keras
-        or model.run_eagerly
-        or hasattr(train, "get_concrete_function")
-        or isinstance(train, _GraphStep)
-    ):
+    if not is_from_keras or model.run_eagerly:
+        return
+    is_graph_already = hasattr(train, "get_concrete_function") or isinstance(train, _GraphStep)
+    if is_graph_already:
         return
     STABLE_GRAPH.replace(model, train_function=_GraphStep(train))
 
 
 class _GraphStep:
-    def __init__(self, train: Any) -> None:
+    """Wraps Keras's ``train_function``, so that one graph fetches a batch and trains it."""
+
+    def __init__(self, train: Callable[[Any], Any]) -> None:
         def one_step_on_iterator(iterator: Any) -> Any:  # ``timing`` knows this name
             return train(iter([iterator.get_next()]))
 
@@ -195,12 +210,14 @@ class _GraphStep:
         self._graph = tf.function(one_step_on_iterator, autograph=False, reduce_retracing=True)
 
     def __call__(self, iterator: Any) -> Any:
-        # Not so in ``train_on_batch``.
+        # ``train_on_batch`` passes an iterator that belongs to no dataset.
         is_dataset = isinstance(iterator, (tf.data.Iterator, tf.distribute.DistributedIterator))
         return self._graph(iterator) if is_dataset else self._train(iterator)
 
 
-def read_nodes(dataset: Any, arrays: list[Any]) -> list[Any]:
+def read_nodes(
+    dataset: tf.data.Dataset, arrays: list[tf.data.Dataset]
+) -> list[tf.compat.v1.NodeDef]:
     """Return the operations of a dataset and its functions, or none if it is too large.
 
     ``arrays`` are its sources in memory.
@@ -221,7 +238,8 @@ def read_nodes(dataset: Any, arrays: list[Any]) -> list[Any]:
     ]
 
 
-def _estimate_bytes(source: Any) -> int:
+def _estimate_bytes(source: tf.data.Dataset) -> int:
+    """Estimate the size of a dataset in memory from its first element."""
     sample = tf.nest.flatten(list(source.take(1)), expand_composites=True)
     return len(source) * sum(
         int(tf.strings.length(tf.io.serialize_tensor(tensor))) for tensor in sample

@@ -14,13 +14,16 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.common.progress import PROGRESS
 from keepstep.frameworks.tensorflow.legacy_keras import DualKerasCallback
 from keepstep.integrations.keras.fit_input import FitInput
 from keepstep.integrations.keras.timing import get_fetch_timer
 from keepstep.patches.tensorflow import REPLAY
+
+if TYPE_CHECKING:
+    import keras
 
 
 @dataclass
@@ -34,24 +37,28 @@ class FitPosition:
 
 
 class ReplayCallback(DualKerasCallback):
-    """Replaces the training step and all callbacks until the fit reaches its saved position."""
+    """Replaces the training step and all callbacks until the fit reaches its saved position.
+
+    It calls ``arrive`` there. With ``creates_variables``, its first step is a real one.
+    """
 
     def __init__(self, arrive: Callable[[], None], creates_variables: bool) -> None:
         super().__init__()
-        self._arrive = arrive
+        self._on_arrival = arrive
         self._creates_variables = creates_variables
         self.undo = ExitStack()
         self._logs: Any = {}
 
-    def start(self, model: Any, callback_list: Any) -> None:
+    def start(self, model: keras.Model, callback_list: keras.callbacks.CallbackList) -> None:
         self.set_model(model)
         self._train = model.train_function
-        self.undo.enter_context(REPLAY.replace(model, train_function=self._step))
+        self.undo.enter_context(REPLAY.replace(model, train_function=self._replay_step))
         self.undo.enter_context(REPLAY.replace(callback_list, callbacks=[self]))
 
-    def _step(self, iterator: Any) -> Any:
+    def _replay_step(self, iterator: Any) -> Any:
+        """Stand in for ``train_function``: consume one batch, and return logs for Keras."""
         PROGRESS.show()
-        # Only a real step creates them all; the restore that follows discards its update.
+        # Only a real step creates all variables. The restore that follows discards its update.
         if self._creates_variables:
             self._creates_variables = False
             get_fetch_timer().batch_begins(self.model)
@@ -63,7 +70,7 @@ class ReplayCallback(DualKerasCallback):
 
     def _finish(self) -> None:
         self.undo.close()
-        self._arrive()
+        self._on_arrival()
 
 
 class BatchReplay(ReplayCallback):
@@ -84,7 +91,7 @@ class BatchReplay(ReplayCallback):
 class EpochReplay(ReplayCallback):
     """Passes the epochs before ``position``, and reads only what later epochs depend on.
 
-    After ``limit_s``, it only counts.
+    After ``limit_s``, it gives up on the order of the data, and only counts the batches.
     """
 
     def __init__(
@@ -101,7 +108,7 @@ class EpochReplay(ReplayCallback):
         self._deadline = time.monotonic() + limit_s
         self.has_given_up = False
 
-    def start(self, model: Any, callback_list: Any) -> None:
+    def start(self, model: keras.Model, callback_list: keras.callbacks.CallbackList) -> None:
         super().start(model, callback_list)
         self._knows_length = bool(callback_list.params.get("steps") or self._position.epoch_length)
         self.undo.enter_context(
@@ -109,32 +116,31 @@ class EpochReplay(ReplayCallback):
         )
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
+        """Decide whether we must read every batch of this epoch."""
         data = self._data
-        self.has_given_up = (
-            data.spans_epochs or data.shares_shuffle
-        ) and time.monotonic() > self._deadline
+        order_needs_reading = data.spans_epochs or data.shares_shuffle
+        self.has_given_up = order_needs_reading and time.monotonic() > self._deadline
         fills_cache = data.has_cache and epoch == self._position.first_epoch
-        self._reads_all = (
-            fills_cache or not self._knows_length or (data.spans_epochs and not self.has_given_up)
-        )
+        affects_later_epochs = data.spans_epochs and not self.has_given_up
+        self._reads_all = fills_cache or not self._knows_length or affects_later_epochs
 
     def on_train_batch_begin(self, batch: int, logs: Any = None) -> None:
         self._batch = batch
 
-    def _step(self, iterator: Any) -> Any:
+    def _replay_step(self, iterator: Any) -> Any:
+        """Stand in for ``train_function``: read a batch only if we must, or else just count it."""
         starts_iterator = self._batch == 0 and not self._data.spans_epochs
         if self._reads_all or starts_iterator or self._creates_variables:
-            super()._step(iterator)
+            super()._replay_step(iterator)
         elif self._batch == self._position.epoch_length:
-            raise StopIteration
+            raise StopIteration  # as the data would, to show Keras the end of the epoch
         return self._logs
 
-    def _evaluate(self, evaluate: Any, /, *args: Any, **options: Any) -> Any:
-        return (
-            evaluate(*args, **options)
-            if self._data.shares_shuffle and not self.has_given_up
-            else {}
-        )
+    def _evaluate(self, evaluate: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        """Skip the validation, unless it advances a shuffle that the training data uses too."""
+        if self._data.shares_shuffle and not self.has_given_up:
+            return evaluate(*args, **options)
+        return {}
 
     def on_epoch_end(self, epoch: int, logs: Any = None) -> None:
         logs.clear()

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from threading import get_ident
 from time import perf_counter
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 import tensorflow as tf
@@ -20,20 +20,28 @@ import tensorflow as tf
 from keepstep.common.stopwatch import DATA_WAIT, STOPWATCH
 from keepstep.patches.tensorflow import DATA_TIMING
 
+if TYPE_CHECKING:
+    import keras
+
 # Keras's outer functions. XLA, which has no timestamps, compiles only the inner one.
 GRAPHS = ("multi_step_on_iterator", "one_step_on_iterator")
-READ_S = 0.25  # reading the variable costs too much for every short step
+READ_INTERVAL_S = 0.25  # reading the variable costs too much for every short step
 
 
 class FetchTimer:
     """Measures how long training steps wait for their dataset."""
 
     def __init__(self) -> None:
-        self._total: Any = None  # seconds; None if this TensorFlow cannot be measured
-        self._models: WeakSet[Any] = WeakSet()  # whose graphs have timestamps
-        self._armed = False  # the next fetch is that of a training step
-        self._begun = self._read_at = self._known = self._counted = 0.0
-        self._thread = 0  # that trains; a generator behind the dataset may use iterators in another
+        # The graph sums the seconds of waiting here. None if this TensorFlow cannot be measured.
+        self._wait_variable: Any = None
+        self._models: WeakSet[keras.Model] = WeakSet()  # those whose graphs have timestamps
+        self._times_next_fetch = False  # the next fetch is that of a training step
+        self._batch_begun_at = 0.0
+        self._read_at = 0.0  # when we last read the variable
+        self._measured_wait_s = 0.0  # its value then
+        self._reported_wait_s = 0.0  # how much of that the stopwatch has got
+        # A generator behind the dataset may use iterators in another thread.
+        self._training_thread = 0
         DATA_TIMING.attempt(self._install)
 
     def _install(self) -> None:
@@ -43,7 +51,7 @@ class FetchTimer:
         from tensorflow.python.ops.resource_variable_ops import ResourceVariable
 
         DATA_TIMING.wrap(tf.config.experimental, enable_op_determinism=self._drop_graphs)
-        self._deterministic = is_op_determinism_enabled
+        self._is_deterministic = is_op_determinism_enabled
         for kind in (OwnedIterator, DistributedIterator):
             DATA_TIMING.check(Iterator=kind)
             DATA_TIMING.wrap(
@@ -51,24 +59,25 @@ class FetchTimer:
             )
         with tf.device("/cpu:0"):
             # A strategy would mirror a tf.Variable.
-            self._total = ResourceVariable(0.0, dtype=tf.float64, trainable=False)
+            self._wait_variable = ResourceVariable(0.0, dtype=tf.float64, trainable=False)
 
-    def _fetch(self, get_next: Any, /, *args: Any, **options: Any) -> Any:
+    def _fetch(self, get_next: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        """Wrap an iterator's ``get_next``, and time it if it fetches for a training step."""
         fetch = partial(get_next, *args, **options)
-        if not self._armed or self._thread != get_ident():
+        if not self._times_next_fetch or self._training_thread != get_ident():
             return fetch()
-        self._armed = False  # a distributed iterator calls others
+        self._times_next_fetch = False  # a distributed iterator calls others
         if tf.executing_eagerly():
             return STOPWATCH.timed(DATA_WAIT, fetch)()
         batch = (
-            self._between_timestamps(fetch)
+            self._fetch_between_timestamps(fetch)
             if tf.compat.v1.get_default_graph().name in GRAPHS
             else fetch()
         )
-        self._armed = True  # TensorFlow builds a graph twice if it creates variables
+        self._times_next_fetch = True  # TensorFlow builds a graph twice if it creates variables
         return batch
 
-    def _between_timestamps(self, fetch: Callable[[], Any]) -> Any:
+    def _fetch_between_timestamps(self, fetch: Callable[[], Any]) -> Any:
         with tf.device("/cpu:0"):
             begun = tf.timestamp()
         with tf.control_dependencies([begun]):
@@ -79,22 +88,23 @@ class FetchTimer:
             if isinstance(value, tf.Tensor)
         ]
         with tf.device("/cpu:0"), tf.control_dependencies(tensors):
-            self._total.assign_add(tf.maximum(tf.timestamp() - begun, 0.0), read_value=False)
+            self._wait_variable.assign_add(
+                tf.maximum(tf.timestamp() - begun, 0.0), read_value=False
+            )
         return batch
 
-    def batch_begins(self, model: Any) -> None:
-        self._armed, self._begun = (
-            self._total is not None and not self._deterministic(),
-            perf_counter(),
-        )
-        self._thread = get_ident()
-        if self._armed:
+    def batch_begins(self, model: keras.Model) -> None:
+        """Time the next fetch of this thread, if TensorFlow allows it."""
+        self._times_next_fetch = self._wait_variable is not None and not self._is_deterministic()
+        self._batch_begun_at = perf_counter()
+        self._training_thread = get_ident()
+        if self._times_next_fetch:
             self._models.add(model)
 
     def _drop_graphs(self, enable_determinism: Callable[[], None]) -> None:
-        """Make Keras rebuild the graphs that have timestamps.
+        """Wrap ``enable_op_determinism``: first make Keras rebuild the graphs that have timestamps.
 
-        The next ``fit`` may run without our callback.
+        That cannot wait for the next ``fit``, which may run without our callback.
         """
         for model in self._models:
             model.make_train_function(force=True)
@@ -106,13 +116,14 @@ class FetchTimer:
 
         What does not fit into this step follows with the next ones.
         """
-        self._armed, now = False, perf_counter()
-        if self._total is not None and now - self._read_at >= READ_S:
-            self._known = float(self._total.numpy())
+        self._times_next_fetch = False
+        now = perf_counter()
+        if self._wait_variable is not None and now - self._read_at >= READ_INTERVAL_S:
+            self._measured_wait_s = float(self._wait_variable.numpy())
             self._read_at = now
-        seconds = min(self._known - self._counted, now - self._begun)
+        seconds = min(self._measured_wait_s - self._reported_wait_s, now - self._batch_begun_at)
         if seconds > 0:
-            self._counted += seconds
+            self._reported_wait_s += seconds
             STOPWATCH.add(DATA_WAIT, seconds)
 
 

@@ -6,7 +6,7 @@ They change the training in ways that their ``state_dict`` leaves out.
 from __future__ import annotations
 
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch.optim.swa_utils import AveragedModel
@@ -15,6 +15,9 @@ from keepstep.frameworks.pytorch.wrappers import find_ddp_modules
 from keepstep.integrations.lightning.import_names import callback_class
 from keepstep.patches.lightning import UNFREEZING
 
+if TYPE_CHECKING:
+    from lightning.pytorch import Callback, Trainer
+
 
 class CallbackState:
     """Saves one callback.
@@ -22,7 +25,7 @@ class CallbackState:
     ``load`` runs before the model and the optimizers are restored, so it may change their values.
     """
 
-    def __init__(self, trainer: Any, callback: Any) -> None:
+    def __init__(self, trainer: Trainer, callback: Callback) -> None:
         self.trainer = trainer
         self.module = trainer.lightning_module
         self.callback = callback
@@ -71,29 +74,32 @@ class StochasticAveragingState(CallbackState):
     """
 
     def save(self) -> dict[str, Any]:
-        own = self.callback.state_dict()
-        scheduler = own["scheduler_state"]
+        callback_state = self.callback.state_dict()
+        scheduler = callback_state["scheduler_state"]
         if scheduler:  # older versions of torch put a function there
-            own["scheduler_state"] = {
+            callback_state["scheduler_state"] = {
                 name: value for name, value in scheduler.items() if not callable(value)
             }
         gradients = {}
-        # The added epoch applies them again.
-        if self.trainer.current_epoch == self.callback.swa_end + 1 < self.trainer.max_epochs:
+        added_epoch = self.callback.swa_end + 1
+        # The epoch that is added for batch norm applies the last gradients again.
+        if self.trainer.current_epoch == added_epoch and added_epoch < self.trainer.max_epochs:
             gradients = {
                 name: param.grad
                 for name, param in self.module.named_parameters()
                 if param.grad is not None
             }
-        return {"own": own, "gradients": gradients}
+        return {"own": callback_state, "gradients": gradients}
 
     def load(self, state: dict[str, Any]) -> None:
-        own = state["own"]
+        callback_state = state["own"]
         added_epoch = self.callback.swa_end + 1
-        self.callback.load_state_dict(own)
-        if own["scheduler_state"] is not None:
-            # It swaps the scheduler, and averages no epoch twice.
-            self._start_epoch(own["latest_update_epoch"])
+        self.callback.load_state_dict(callback_state)
+        if callback_state["scheduler_state"] is not None:
+            # Averaging had begun. Repeating its last epoch start swaps the scheduler, and the
+            # callback averages no epoch twice.
+            self._start_epoch(callback_state["latest_update_epoch"])
+        # If the added epoch is over, repeat its hooks.
         if self.trainer.current_epoch > added_epoch > 0:
             self._start_epoch(added_epoch)  # on_train_end undoes this
             callback_class(self.callback, "StochasticWeightAveraging").on_train_epoch_end(
@@ -104,6 +110,7 @@ class StochasticAveragingState(CallbackState):
                 param.grad = state["gradients"][name].to(param.device)
 
     def _start_epoch(self, epoch: int) -> None:
+        """Call the callback's ``on_train_epoch_start`` as if the trainer were in ``epoch``."""
         progress = self.trainer.fit_loop.epoch_progress
         before = progress.state_dict()
         progress.current.processed = progress.current.completed = epoch
@@ -114,7 +121,7 @@ class StochasticAveragingState(CallbackState):
 class FinetuningState(CallbackState):
     """Saves a fine-tuning callback, which adds parameters to the optimizers."""
 
-    def __init__(self, trainer: Any, callback: Any) -> None:
+    def __init__(self, trainer: Trainer, callback: Callback) -> None:
         super().__init__(trainer, callback)
         # DDP never averages the gradients of layers that were frozen at first. This makes snapshots
         # keep each rank's own copy.
@@ -126,21 +133,21 @@ class FinetuningState(CallbackState):
     def save(self) -> dict[str, Any]:
         names = {param: name for name, param in self.module.named_parameters()}
         groups = [
-            [[names[param] for param in group["params"]] for group in each.param_groups]
-            for each in self.trainer.optimizers
+            [[names[param] for param in group["params"]] for group in optimizer.param_groups]
+            for optimizer in self.trainer.optimizers
         ]
         return {"own": self.callback.state_dict(), "groups": groups}
 
     def load(self, state: dict[str, Any]) -> None:
         self.callback.load_state_dict(state["own"])
-        # It adds the groups.
+        # This hook adds the saved parameter groups to the optimizers.
         callback_class(self.callback, "BaseFinetuning").on_fit_start(
             self.callback, self.trainer, self.module
         )
         params = dict(self.module.named_parameters())
         for optimizer, groups in zip(self.trainer.optimizers, state["groups"], strict=True):
             for group, names in zip(optimizer.param_groups, groups, strict=True):
-                # Lightning misses those that joined an existing group.
+                # Lightning misses the parameters that joined an existing group.
                 group["params"] = [params[name] for name in names]
 
     def repeating_epoch_start(self) -> AbstractContextManager[Any]:
@@ -155,13 +162,13 @@ _STATES = {
 }
 
 
-def find_callback_states(trainer: Any) -> dict[str, CallbackState]:
+def find_callback_states(trainer: Trainer) -> dict[str, CallbackState]:
     """Return the states of the trainer's callbacks for averaging and unfreezing by ``state_key``,
     in the order in which to load them.
     """
     return {
-        callback.state_key: kind(trainer, callback)
-        for name, kind in _STATES.items()
+        callback.state_key: state_class(trainer, callback)
+        for class_name, state_class in _STATES.items()
         for callback in trainer.callbacks
-        if callback_class(callback, name)
+        if callback_class(callback, class_name)
     }

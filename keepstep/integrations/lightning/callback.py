@@ -7,7 +7,7 @@ checkpoints.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.common.progress import PROGRESS
 from keepstep.integrations.lightning.fallback import CheckpointFit
@@ -16,6 +16,9 @@ from keepstep.integrations.trainers.auto_callback import is_added_callback, is_l
 from keepstep.integrations.trainers.hyperparameters import describe_lightning
 from keepstep.integrations.trainers.support import TrainerPatches, Unsupported, is_in_job
 from keepstep.patches.patch import PatchMismatch
+
+if TYPE_CHECKING:
+    from lightning.pytorch import LightningModule, Trainer
 
 _UPGRADE = "Use Lightning 2.5 or newer with torch 2.6 or newer, and the newest KeepStep"
 _import_error = ""
@@ -40,38 +43,44 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
         self._fit: SnapshotFit | None = None
         self._fallback: CheckpointFit | None = None
 
-    def setup(self, trainer: Any, module: Any, stage: str) -> None:
+    def setup(self, trainer: Trainer, module: LightningModule, stage: str) -> None:
+        """Prepare snapshots for this fit. If it cannot have any, let the fallback take over."""
         if stage != "fit" or not is_in_job():
             return
-        self._fit = self._fallback = None
+        self._fit = None
+        self._fallback = None
         patches = TrainerPatches(trainer)
-        if self._is_scripts_own():
+        if self._is_left_to_script():
             return
-        self._fallback = fallback = CheckpointFit(
-            trainer, patches, describe_lightning(module, has_callback=not is_added_callback(self))
-        )
-        if fallback.refusal:
+        hyperparameters = describe_lightning(module, has_callback=not is_added_callback(self))
+        fallback = CheckpointFit(trainer, patches, hyperparameters)
+        self._fallback = fallback
+        if fallback.refusal:  # it had taken over before the restart
             return
         try:
             if _import_error:
                 raise Unsupported(
                     f"KeepStep cannot load its code for snapshots: {_import_error}", _UPGRADE
                 )
-            self._fit = SnapshotFit(trainer, self._parts, patches, fallback, self._is_scripts_own)
+            self._fit = SnapshotFit(
+                trainer, self._parts, patches, fallback, self._is_left_to_script
+            )
         except Unsupported as refusal:
             fallback.take_over(refusal)
         except PatchMismatch as mismatch:
             fallback.take_over(Unsupported(describe_mismatch(trainer, mismatch), _UPGRADE))
 
-    def teardown(self, trainer: Any, module: Any, stage: str) -> None:
+    def teardown(self, trainer: Trainer, module: LightningModule, stage: str) -> None:
         if stage == "fit":  # the script may keep or pickle this callback
-            self._fit = self._fallback = None
+            self._fit = None
+            self._fallback = None
 
-    def _is_scripts_own(self) -> bool:
+    def _is_left_to_script(self) -> bool:
+        """Whether KeepStep has added this callback to a fit that the script protects by itself."""
         return is_added_callback(self) and is_left_to_script()
 
     def on_train_start(self, *_: Any) -> None:
-        if self._fallback is not None and self._fit is None and not self._is_scripts_own():
+        if self._fallback is not None and self._fit is None and not self._is_left_to_script():
             # The Tuner's searches never get here, so they do not lower the job's protection.
             self._fallback.announce()
 
@@ -79,7 +88,9 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
         if self._fallback is not None:
             self._fallback.note_logs()
 
-    def on_train_batch_end(self, trainer: Any, module: Any, outputs: Any, *_: Any) -> None:
+    def on_train_batch_end(
+        self, trainer: Trainer, module: LightningModule, outputs: Any, *_: Any
+    ) -> None:
         if self._fit is not None:
             self._fit.end_batch(outputs)
 

@@ -16,16 +16,19 @@ def is_intact(path: Path, ranks: int) -> bool:
         return is_zipfile(path)
     if not all(map(is_zipfile, path.rglob("*.pt"))):
         return False
-    tag = path / "latest"
-    if tag.exists():  # DeepSpeed writes it last. Without ZeRO, it has no file per rank
-        return (
-            tag.stat().st_size > 0 and not 0 < len(list(path.glob("*/*_optim_states.pt"))) < ranks
-        )
+    deepspeed_tag = path / "latest"  # DeepSpeed writes it last
+    if deepspeed_tag.exists():
+        if deepspeed_tag.stat().st_size == 0:
+            return False
+        # With ZeRO, each rank has such a file. Without it, there are none.
+        rank_files = len(list(path.glob("*/*_optim_states.pt")))
+        return rank_files == 0 or rank_files >= ranks
     return (path / "meta.pt").exists() and _has_all_shards(path)
 
 
 def _has_all_shards(path: Path) -> bool:
-    # The fallback must also load with a torch that lacks it.
+    """Whether the files of a distributed checkpoint are as long as its metadata says."""
+    # Import it late, because the fallback must also load with a torch that lacks it.
     from torch.distributed.checkpoint import FileSystemReader
 
     try:

@@ -8,7 +8,8 @@ and cannot see whether the script already has the callback.
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 
 from keepstep.integrations.trainers.auto_callback import (
     ensure_one_callback,
@@ -18,31 +19,39 @@ from keepstep.integrations.trainers.auto_callback import (
 )
 from keepstep.patches.lightning import ADD_CALLBACK
 
-_fitting: list[Any] = []  # the Lightning trainer that is inside ``fit``
+if TYPE_CHECKING:
+    from types import ModuleType
+
+    from lightning.pytorch import Trainer
+
+_fitting: list[Trainer] = []  # the Lightning trainer that is inside ``fit``
 
 
-def hook_lightning(module: Any) -> None:
+def hook_lightning(module: ModuleType) -> None:
     ADD_CALLBACK.wrap(module.Trainer, fit=_fit_with_callback)
 
 
-def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) -> Any:
+def _fit_with_callback(
+    fit: Callable[..., Any], trainer: Trainer, /, *args: Any, **options: Any
+) -> Any:
+    """Stand in for ``Trainer.fit``: add our callback, run the original ``fit``, and clean up."""
     from keepstep.common.user_code import note_trainer_caller
     from keepstep.integrations.lightning.callback import KeepStep
     from keepstep.integrations.trainers.support import remove_patches
     from keepstep.rank.step_down import leave_trainer, note_termination
 
-    is_asked = any(
+    has_script_callback = any(
         isinstance(callback, KeepStep) and not is_added_callback(callback)
         for callback in trainer.callbacks
     )
-    if not is_asked and step_aside_in_thread():
+    if not has_script_callback and step_aside_in_thread():
         trainer.callbacks = [
             callback for callback in trainer.callbacks if not isinstance(callback, KeepStep)
         ]
         return fit(trainer, *args, **options)
     if _fitting:  # a fit inside another one is part of that one's step
         return fit(trainer, *args, **options)
-    # Lightning replaces it if configure_callbacks returns one.
+    # If the module's configure_callbacks returns one too, Lightning replaces ours with it.
     trainer.callbacks = ensure_one_callback(KeepStep, trainer.callbacks)
     note_trainer_caller(fit.__module__)
     _fitting.append(trainer)
@@ -53,6 +62,7 @@ def _fit_with_callback(fit: Any, trainer: Any, /, *args: Any, **options: Any) ->
         if getattr(trainer, "received_sigterm", False):  # Lightning then exits with code 0
             note_termination()
     leave_trainer()
+    # The script knows nothing of KeepStep, so leave its trainer as we found it.
     if find_script_run() is None:
         remove_patches(trainer)
         trainer.callbacks = [

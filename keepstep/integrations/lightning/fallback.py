@@ -10,12 +10,13 @@ from __future__ import annotations
 import json
 import os
 import sys
+from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import asdict, dataclass
 from functools import cache, partial
 from inspect import signature
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from fsspec.core import url_to_fs
 
@@ -37,12 +38,17 @@ from keepstep.rank.claim import is_worker
 from keepstep.rank.concurrent_trainings import AMBIGUOUS, has_twin
 from keepstep.state.stage_hyperparameters import HyperparameterHashes
 
+if TYPE_CHECKING:
+    from lightning.pytorch import Callback, Trainer
+
 
 @dataclass
 class WrittenCheckpoint:
+    """An entry of the journal: a checkpoint that Lightning has written."""
+
     path: str
-    fit: str  # empty if no fit can resume from it
-    folders: dict[str, str]  # of the ModelCheckpoints, by ``state_key``
+    fit: str  # the key of the fit that can resume from it; empty if none can
+    folders: dict[str, str]  # the folder of each ModelCheckpoint, by ``state_key``
     logs: LogPositions
     refusal: tuple[str, str]  # why the fit has no snapshots, and the remedy
 
@@ -54,14 +60,16 @@ class CheckpointFit:
     """
 
     def __init__(
-        self, trainer: Any, patches: TrainerPatches, hyperparameters: HyperparameterHashes
+        self, trainer: Trainer, patches: TrainerPatches, hyperparameters: HyperparameterHashes
     ) -> None:
         self.refusal: Unsupported | None = None  # None until it takes over
         self.step_down = StepDownHandler(hyperparameters)
-        self._trainer, self._patches, self._key = trainer, patches, self.step_down.key
+        self._trainer = trainer
+        self._patches = patches
+        self._fit_key = self.step_down.key
         self._resumed: WrittenCheckpoint | None = None
-        self._recent: list[WrittenCheckpoint] = []  # since the last batch began
-        self._reads = 0  # of checkpoints, by Lightning
+        self._recent_checkpoints: list[WrittenCheckpoint] = []  # those since the last batch began
+        self._checkpoint_reads = 0  # how often Lightning has asked to read one
         self._is_announced = False
         # Why a restart would start over, and the remedy.
         self._obstacle: tuple[str, str] | None = None
@@ -69,7 +77,12 @@ class CheckpointFit:
             self._take_over_again()
 
     def _take_over_again(self) -> None:
-        written = [] if has_twin() else [each for each in _read_journal() if each.fit == self._key]
+        """If this fit had no snapshots before the restart, resume from its newest checkpoint."""
+        written = []
+        if not has_twin():
+            written = [entry for entry in _read_journal() if entry.fit == self._fit_key]
+        # All ranks follow the records of rank 0. ``earlier`` is set if the fit had begun with
+        # snapshots, and then gave them up.
         earlier, written = self._trainer.strategy.broadcast((self.step_down.recall(), written))
         newest = self._find_loadable(written)
         if earlier and self.step_down.repeat(earlier, has_checkpoint=newest is not None):
@@ -95,10 +108,11 @@ class CheckpointFit:
         self.announce()
 
     def take_over(self, refusal: Unsupported) -> None:
+        """Take over the fit: watch Lightning's checkpoints, or note why they cannot serve."""
         self.refusal = refusal
         for callback in self._trainer.callbacks:
             if any(callback_class(callback, name) for name in FINDERS):
-                self._patches.wrap(SEARCH, callback, on_fit_start=self._search)
+                self._patches.wrap(SEARCH, callback, on_fit_start=self._run_finder)
         if is_worker() or has_twin():
             self._obstacle = AMBIGUOUS, refusal.remedy
             return
@@ -121,31 +135,26 @@ class CheckpointFit:
         _watch_later_writes(self._trainer.__class__)
 
     def announce(self) -> None:
-        """Lower the job's protection if the fallback has taken over, and record checkpoints from
-        now on.
-        """
+        """If the fallback has taken over, lower the job's protection and begin to record."""
         if self._is_announced or self.refusal is None:
             return
         self._is_announced = True
+        reason = self.refusal.reason
         if self._obstacle:
             obstacle, remedy = self._obstacle
-            self.step_down.announce(
-                ProtectionReport(ProtectionLevel.NONE, f"{self.refusal.reason}. {obstacle}", remedy)
-            )
+            report = ProtectionReport(ProtectionLevel.NONE, f"{reason}. {obstacle}", remedy)
         else:
-            self.step_down.announce(
-                ProtectionReport(
-                    ProtectionLevel.OWN_CHECKPOINTS, self.refusal.reason, self.refusal.remedy
-                )
-            )
+            report = ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, reason, self.refusal.remedy)
+        self.step_down.announce(report)
 
-    def _search(self, search: Any, *args: Any) -> None:
-        counting = sys.modules.get("keepstep.frameworks.pytorch.monitoring.step_counter")
-        with counting.pause_counting() if counting else nullcontext():
+    def _run_finder(self, search: Callable[..., None], *args: Any) -> None:
+        """Wrap the search for a learning rate or a batch size, whose steps are no training."""
+        step_counter = sys.modules.get("keepstep.frameworks.pytorch.monitoring.step_counter")
+        with step_counter.pause_counting() if step_counter else nullcontext():
             search(*args)
         # The finder's checkpoint has displaced ours, so Lightning would begin at epoch 0.
-        if self._resumed and self._reads > 1:
-            self._reads = 0
+        if self._resumed and self._checkpoint_reads > 1:
+            self._checkpoint_reads = 0
             self._trainer._checkpoint_connector.restore(self._resumed.path)
 
     def note_logs(self) -> None:
@@ -153,10 +162,10 @@ class CheckpointFit:
 
         Lightning logs a step or an epoch only after it has written its checkpoint.
         """
-        for checkpoint in self._recent:
+        for checkpoint in self._recent_checkpoints:
             checkpoint.logs = read_log_positions(self._trainer)
-            _record(checkpoint)
-        self._recent.clear()
+            _add_to_journal(checkpoint)
+        self._recent_checkpoints.clear()
 
     def _find_loadable(self, written: list[WrittenCheckpoint]) -> WrittenCheckpoint | None:
         """Return the newest checkpoint that all ranks can load."""
@@ -169,10 +178,16 @@ class CheckpointFit:
         return None
 
     def _read_checkpoint(
-        self, checkpoint: WrittenCheckpoint, read: Any, path: Any = None, *args: Any, **options: Any
+        self,
+        checkpoint: WrittenCheckpoint,
+        read: Callable[..., None],
+        path: Any = None,
+        *args: Any,
+        **options: Any,
     ) -> None:
-        self._reads += 1
-        if self._reads > 1:  # only the first one is the fit's ckpt_path
+        """Wrap Lightning's ``resume_start``: read ``checkpoint``, not the script's ``path``."""
+        self._checkpoint_reads += 1
+        if self._checkpoint_reads > 1:  # only the first one is the fit's ckpt_path
             read(path, *args, **options)
             return
         for callback in self._trainer.checkpoint_callbacks:
@@ -180,13 +195,19 @@ class CheckpointFit:
             if callback.state_key in checkpoint.folders:
                 callback.dirpath = checkpoint.folders[callback.state_key]
         rewind_logs(self._trainer, checkpoint.logs)
-        # Hyperparameters may be any object.
+        # This job wrote the file, and its hyperparameters may be any object.
         trusted = {"weights_only": False} if "weights_only" in signature(read).parameters else {}
         read(checkpoint.path, **trusted)
 
     def _write_checkpoint(
-        self, write: Any, checkpoint: dict[str, Any], filepath: Any, *args: Any, **options: Any
+        self,
+        write: Callable[..., None],
+        checkpoint: dict[str, Any],
+        filepath: str | Path,
+        *args: Any,
+        **options: Any,
     ) -> None:
+        """Wrap the strategy's ``save_checkpoint``, and add the checkpoint to the journal."""
         trainer = self._trainer
         is_resumable = (
             "optimizer_states" in checkpoint
@@ -194,48 +215,52 @@ class CheckpointFit:
             and not trainer.state.finished
         )
         write(checkpoint, filepath, *args, **options)
-        if self.refusal and self._is_announced and trainer.is_global_zero:
-            path = _resolve_path(filepath)
-            folders = {
-                each.state_key: str(each.dirpath)
-                for each in trainer.checkpoint_callbacks
-                if getattr(each, "dirpath", None)
-            }
-            refusal = self.refusal.reason, self.refusal.remedy
-            self._recent.append(
-                WrittenCheckpoint(
-                    path,
-                    self._key if is_resumable else "",
-                    folders,
-                    read_log_positions(trainer),
-                    refusal,
-                )
-            )
-            _record(self._recent[-1])
+        if not (self.refusal and self._is_announced and trainer.is_global_zero):
+            return
+        entry = WrittenCheckpoint(
+            path=_resolve_path(filepath),
+            fit=self._fit_key if is_resumable else "",
+            folders={
+                callback.state_key: str(callback.dirpath)
+                for callback in trainer.checkpoint_callbacks
+                if getattr(callback, "dirpath", None)
+            },
+            logs=read_log_positions(trainer),
+            refusal=(self.refusal.reason, self.refusal.remedy),
+        )
+        self._recent_checkpoints.append(entry)
+        _add_to_journal(entry)
 
 
 @cache
 def _watch_later_writes(trainer_class: type) -> None:
     """Keep a restart from taking a checkpoint that the script has overwritten after its fit."""
 
-    def save_checkpoint(save: Any, trainer: Any, filepath: Any, *args: Any, **options: Any) -> Any:
+    def save_checkpoint(
+        save: Callable[..., Any], trainer: Trainer, filepath: str | Path, *args: Any, **options: Any
+    ) -> Any:
         result = save(trainer, filepath, *args, **options)
         if trainer.state.finished and trainer.is_global_zero:
-            _record(
-                WrittenCheckpoint(
-                    _resolve_path(filepath), "", {}, read_log_positions(trainer), ("", "")
-                )
+            # This entry belongs to no fit, and replaces any other for the same path.
+            entry = WrittenCheckpoint(
+                path=_resolve_path(filepath),
+                fit="",
+                folders={},
+                logs=read_log_positions(trainer),
+                refusal=("", ""),
             )
+            _add_to_journal(entry)
         return result
 
     OWN_RESUME.wrap(trainer_class, save_checkpoint=save_checkpoint)
 
 
-def _resolve_path(path: Any) -> str:
+def _resolve_path(path: str | Path) -> str:
     return str(path) if "://" in str(path) else os.path.abspath(path)
 
 
-def _saves_training(callback: Any) -> bool:
+def _saves_training(callback: Callback) -> bool:
+    """Whether a checkpoint callback writes checkpoints from which a fit can resume."""
     saves = getattr(callback, "save_top_k", 0) or getattr(callback, "save_last", False)
     return bool(saves) and not getattr(callback, "save_weights_only", False)
 
@@ -262,7 +287,8 @@ def _read_journal() -> list[WrittenCheckpoint]:
         return []
 
 
-def _record(checkpoint: WrittenCheckpoint) -> None:
+def _add_to_journal(checkpoint: WrittenCheckpoint) -> None:
+    """Record a checkpoint. Drop the earlier entry for its path, and those of deleted files."""
     import fcntl  # Windows lacks it, and only jobs get here
 
     journal = _journal_path()
@@ -270,13 +296,13 @@ def _record(checkpoint: WrittenCheckpoint) -> None:
         with NodeFiles(Path(os.environ["KEEPSTEP_SHM"])).journal_lock().open("w") as lock:
             fcntl.lockf(lock, fcntl.LOCK_EX)
             kept = [
-                each
-                for each in _read_journal()
-                if each.path != checkpoint.path
-                and ("://" in each.path or os.path.exists(each.path))
+                entry
+                for entry in _read_journal()
+                if entry.path != checkpoint.path
+                and ("://" in entry.path or os.path.exists(entry.path))
             ]
             write_atomically(
-                journal, json.dumps([asdict(each) for each in (*kept, checkpoint)]).encode()
+                journal, json.dumps([asdict(entry) for entry in (*kept, checkpoint)]).encode()
             )
     except OSError as error:
         print(

@@ -8,7 +8,10 @@ from __future__ import annotations
 import re
 import sys
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from lightning.pytorch import Callback, Trainer
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 # These callbacks run the training loop for a search, and then undo it.
@@ -22,7 +25,8 @@ def callback_bases() -> tuple[type, ...]:
     """
     bases = []
     errors = []
-    for name in [name for name in PACKAGES if sys.modules.get(name)] or PACKAGES:
+    imported = [name for name in PACKAGES if sys.modules.get(name)]
+    for name in imported or PACKAGES:
         try:
             bases.append(import_module(name).Callback)
         except Exception as error:  # the script may use the other one
@@ -32,7 +36,7 @@ def callback_bases() -> tuple[type, ...]:
     return tuple(bases)
 
 
-def describe_mismatch(trainer: Any, mismatch: Exception) -> str:
+def describe_mismatch(trainer: Trainer, mismatch: Exception) -> str:
     """Return the text of a PatchMismatch with the trainer's own package and version.
 
     The patch knows only the name "lightning".
@@ -45,7 +49,11 @@ def describe_mismatch(trainer: Any, mismatch: Exception) -> str:
     )
 
 
-def callback_class(callback: Any, name: str) -> Any:
+def callback_class(callback: Callback, name: str) -> Any:
     """Return Lightning's class of this name if the callback is an instance of it, else None."""
-    kinds = (getattr(sys.modules.get(f"{package}.callbacks"), name, ()) for package in PACKAGES)
-    return next((kind for kind in kinds if isinstance(callback, kind)), None)
+    for package in PACKAGES:
+        # The empty tuple matches nothing, for a package or a class that is missing.
+        cls = getattr(sys.modules.get(f"{package}.callbacks"), name, ())
+        if isinstance(callback, cls):
+            return cls
+    return None

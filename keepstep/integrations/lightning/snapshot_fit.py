@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from functools import partial
 from inspect import signature
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
 
@@ -44,16 +44,21 @@ from keepstep.state.model_files import (
 from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.tree import is_torch_tensor
 
+if TYPE_CHECKING:
+    from lightning.pytorch import Callback, Trainer
+    from lightning.pytorch.callbacks import ModelCheckpoint
+    from lightning.pytorch.utilities.types import LRSchedulerConfig
+
 # In the state of a ModelCheckpoint.
 _MODEL_PATHS = ("best_model_path", "kth_best_model_path", "last_model_path")
 
 
-def _confine_checkpoint(callback: Any, name: str) -> str:
-    """Return the path of a checkpoint in the folder of a ModelCheckpoint, whatever ``name`` is.
+def _confine_checkpoint(callback: ModelCheckpoint, name: str) -> str:
+    """Return a path inside the folder of a ModelCheckpoint, whatever ``name`` is.
 
-    Lightning loads and deletes that file.
+    The name may come from someone else's checkpoint, and Lightning loads and deletes that file.
     """
-    # fsspec would read a chain of URLs.
+    # fsspec would take "::" for a chain of URLs.
     inside = os.path.normpath(f"/{name}").lstrip("/").replace("::", "_")
     extension = callback.FILE_EXTENSION
     return f"{callback.dirpath}/{inside.removesuffix(extension)}{extension}"
@@ -62,19 +67,18 @@ def _confine_checkpoint(callback: Any, name: str) -> str:
 class SnapshotFit(TrainerStage):
     """Follows Lightning's loops, and hands them batches in place of their data fetcher.
 
-    Raises Unsupported and PatchMismatch.
-
-    ``fallback`` takes over if the first snapshot fails. If ``is_scripts_own()`` when training
-    begins, neither does anything.
+    Its private methods wrap those of the loops, and get the original as their first argument.
+    ``fallback`` takes over if the first snapshot fails. If ``is_left_to_script()`` when training
+    begins, neither does anything. The constructor raises Unsupported and PatchMismatch.
     """
 
     def __init__(
         self,
-        trainer: Any,
+        trainer: Trainer,
         parts: dict[str, Any],
         patches: TrainerPatches,
         fallback: CheckpointFit,
-        is_scripts_own: Callable[[], bool],
+        is_left_to_script: Callable[[], bool],
     ) -> None:
         FIT_LOOP.check(
             Trainer=trainer, fit_loop=trainer.fit_loop, epoch_loop=trainer.fit_loop.epoch_loop
@@ -89,25 +93,27 @@ class SnapshotFit(TrainerStage):
             "dataloader_iter" in signature(module.training_step).parameters
         )
         remedy = "Pass devices=<processes_per_node>, num_nodes=<nodes> and strategy='ddp'"
-        super().__init__(
-            trainer.world_size, remedy, unsupported, None if parts else fallback.step_down
-        )
+        step_down = None if parts else fallback.step_down
+        super().__init__(trainer.world_size, remedy, unsupported, step_down)
         self._parts = parts
         self._patches = patches
         self._fallback = fallback
-        self._is_scripts_own = is_scripts_own
+        self._is_left_to_script = is_left_to_script
         self._hyperparameters = fallback.step_down.hyperparameters
         expect_training(self._hyperparameters)
-        self._is_saving = self._has_checkpoint = False
+        self._is_saving = False
+        self._has_ckpt_path = False  # the script has passed a checkpoint to ``fit``
         self._fetcher: Any = None
         self._batches: Iterator[Any] = iter(())
         # Checkpoints that were missing at the restart, with their callbacks.
-        self._lost: dict[str, Any] = {}
-        # This epoch began before the restart; its last batch was fetched.
-        self._midway = self.done = False
+        self._missing_checkpoints: dict[str, ModelCheckpoint] = {}
+        self._resumes_mid_epoch = False  # the next epoch began before the restart
+        self.done = False  # Lightning asks its fetcher this: was that the epoch's last batch?
         self._callback_states: dict[str, CallbackState] = {}
-        self._configured: list[Any] = []  # the schedulers from configure_optimizers
-        self._start_epoch = self.loop.on_advance_start  # without our wrapper
+        self._configured_schedulers: list[
+            LRSchedulerConfig
+        ] = []  # the schedulers from configure_optimizers
+        self._call_unwrapped_epoch_hooks = self.loop.on_advance_start  # without our wrapper
         self._wrap_loops()
         if trainer.reload_dataloaders_every_n_epochs:
             self.warn(
@@ -118,12 +124,17 @@ class SnapshotFit(TrainerStage):
     def _wrap_loops(self) -> None:
         trainer = self.trainer
         wrap = partial(self._patches.wrap, FIT_LOOP)
-        wrap(self.loop, run=self._run, setup_data=self._setup_data, on_run_start=self._begin)
+        wrap(
+            self.loop,
+            run=self._run_fit_loop,
+            setup_data=self._setup_data,
+            on_run_start=self._begin_fit,
+        )
         wrap(
             self.loop,
             on_advance_start=self._call_epoch_hooks,
             on_advance_end=self._end_epoch,
-            on_run_end=self._end,
+            on_run_end=self._end_fit,
         )
         wrap(
             self.epoch_loop,
@@ -131,7 +142,7 @@ class SnapshotFit(TrainerStage):
             on_run_start=self._begin_epoch,
             advance=self._advance,
         )
-        # They would stop the ranks at different steps.
+        # Lightning's signal handlers would stop the ranks at different steps.
         wrap(trainer._signal_connector, register_signal_handlers=lambda _: None)
         wrap(self.epoch_loop.val_loop, run=self.validate)
         for loop in (trainer.validate_loop, trainer.test_loop, trainer.predict_loop):
@@ -156,93 +167,100 @@ class SnapshotFit(TrainerStage):
             if owner is not None
         ]
 
-    def _read_checkpoint(self, read: Any, path: Any = None, *args: Any, **options: Any) -> None:
-        may_skip = path and self.trainer.state.fn == "fit" and self._can_skip(Path(path).resolve())
-        self._has_checkpoint = bool(path)
-        read(
-            None if may_skip and replaces_checkpoint(path, self._hyperparameters) else path,
-            *args,
-            **options,
+    def _read_checkpoint(
+        self, read: Callable[..., None], path: str | Path | None = None, *args: Any, **options: Any
+    ) -> None:
+        """Wrap Lightning's ``resume_start``: skip ``ckpt_path`` if our saved state replaces it."""
+        self._has_ckpt_path = bool(path)
+        may_skip = (
+            path
+            and self.trainer.state.fn == "fit"
+            and self._can_skip_checkpoint(Path(path).resolve())
         )
+        if may_skip and replaces_checkpoint(path, self._hyperparameters):
+            path = None
+        read(path, *args, **options)
 
-    def _can_skip(self, path: Path) -> bool:
-        """Whether the job may have written this checkpoint itself, and the script's hooks get
-        nothing from it.
-        """
+    def _can_skip_checkpoint(self, path: Path) -> bool:
+        """Whether the job may have written this checkpoint, and no hook of the script needs it."""
         trainer = self.trainer
         folders = [getattr(callback, "dirpath", None) for callback in trainer.checkpoint_callbacks]
-        # It has the versions from before the restart.
+        # A logger's root has the versions from before the restart.
         folders += [logger.root_dir for logger in trainer.loggers]
-        hooks = [
+        load_hooks = [
             owner.on_load_checkpoint for owner in (trainer.lightning_module, *trainer.callbacks)
         ]
-        hooks += [trainer.datamodule.load_state_dict] if trainer.datamodule is not None else []
-        is_read = not all(
-            hook.__module__.startswith(("lightning.", "pytorch_lightning.")) for hook in hooks
+        if trainer.datamodule is not None:
+            load_hooks.append(trainer.datamodule.load_state_dict)
+        has_script_hook = not all(
+            hook.__module__.startswith(("lightning.", "pytorch_lightning.")) for hook in load_hooks
         )
-        is_own = any(path.is_relative_to(Path(folder).resolve()) for folder in folders if folder)
-        return is_own and not (is_read and is_intact(path, trainer.world_size))
+        if not any(path.is_relative_to(Path(folder).resolve()) for folder in folders if folder):
+            return False
+        # A torn checkpoint would be of no use to the hook.
+        return not (has_script_hook and is_intact(path, trainer.world_size))
 
-    def _note_schedulers(self, setup: Any, trainer: Any) -> None:
-        """StochasticWeightAveraging drops them if it loads a checkpoint, but each start needs the
-        same parts.
+    def _note_schedulers(self, setup: Callable[[Trainer], None], trainer: Trainer) -> None:
+        """Wrap the strategy's ``setup``, and remember the schedulers that it creates.
+
+        StochasticWeightAveraging drops them if it loads a checkpoint, but each start needs the same
+        parts.
         """
         setup(trainer)
-        self._configured = list(trainer.lr_scheduler_configs)
+        self._configured_schedulers = list(trainer.lr_scheduler_configs)
 
-    def _run(self, run: Any) -> None:
+    def _run_fit_loop(self, run: Callable[[], None]) -> None:
         with isolate_worker_seeds():
             run()
 
     def _find_parts(self) -> dict[str, Any]:
+        """Return the trainer's objects that a snapshot saves, by the names of their parts."""
         trainer = self.trainer
-        found = {"model": trainer.model, "datamodule": trainer.datamodule}
-        found |= {f"optimizer{i}": optimizer for i, optimizer in enumerate(trainer.optimizers)}
-        found |= {
-            f"scheduler{i}": config.scheduler
-            for i, config in enumerate(trainer.lr_scheduler_configs or self._configured)
-        }
-        found |= {
-            "scaler": getattr(trainer.precision_plugin, "scaler", None),
-            "module_modes": ModuleModes(trainer.lightning_module),
-        }
-        return {name: part for name, part in found.items() if part is not None}
+        parts = {"model": trainer.model, "datamodule": trainer.datamodule}
+        for index, optimizer in enumerate(trainer.optimizers):
+            parts[f"optimizer{index}"] = optimizer
+        for index, config in enumerate(trainer.lr_scheduler_configs or self._configured_schedulers):
+            parts[f"scheduler{index}"] = config.scheduler
+        parts["scaler"] = getattr(trainer.precision_plugin, "scaler", None)
+        parts["module_modes"] = ModuleModes(trainer.lightning_module)
+        return {name: part for name, part in parts.items() if part is not None}
 
-    def _setup_data(self, setup_data: Any) -> None:
-        """Keep Lightning from starting the loaders, which it does right after it loads their
-        states.
+    def _setup_data(self, setup_data: Callable[[], None]) -> None:
+        """Let Lightning set up the loaders, but not start them. We start them with each epoch.
 
-        We start them with each epoch.
+        Lightning would do that right after it has loaded their states.
         """
 
-        def load_states(load: Any) -> None:
+        def load_states(load: Callable[[], None]) -> None:
             stack.enter_context(suppress_loaders())
             load()
 
         with FIT_LOOP.wrap(self.loop, _load_combined_loader_states=load_states) as stack:
             setup_data()
 
-    def _begin(self, begin: Any) -> None:
+    def _begin_fit(self, begin: Callable[[], None]) -> None:
+        """Call the hooks for the start of training, and then restore the saved state."""
         begin()
-        if self._is_scripts_own():  # one of its hooks has called keepstep.start
+        if self._is_left_to_script():  # one of its hooks has called keepstep.start
             self._patches.close()
             self._patches.wrap(FIT_LOOP, self.epoch_loop, on_run_start=self._start_idle_loaders)
             return
         trainer = self.trainer
-        found = self._find_parts()
+        trainer_parts = self._find_parts()
         if trainer.datamodule is not None and trainer.datamodule.state_dict():
             self.warn(
                 "what loaders copy from the data module's state",
                 "They are built before it is restored. Use a fixed seed for them",
             )
-        self.track_attributes(found | self._parts)
+        self.track_attributes(trainer_parts | self._parts)
         self._callback_states = find_callback_states(trainer)
         self._is_saving = True
-        # Else the optimizers have its values, or the saved state has already displaced it.
-        if not self._has_checkpoint:
+        # With ckpt_path, the optimizers have the checkpoint's values instead of the script's, or
+        # we have already chosen the saved state that replaces it.
+        if not self._has_ckpt_path:
             expect_training(add_lightning_setup(self._hyperparameters, trainer))
-        self.restore(self._save, self._load, **found, **self._parts)
-        if self._is_saving:
+        self.restore(self._save_progress, self._load_progress, **trainer_parts, **self._parts)
+        if self._is_saving:  # otherwise the restore has fallen back
             positions = self.run._session.stage.attach(
                 "csv_logs", partial(read_log_positions, trainer)
             )
@@ -255,50 +273,52 @@ class SnapshotFit(TrainerStage):
         self._fallback.take_over(Unsupported(reason, remedy))
         self._fallback.announce()
 
-    def _start_idle_loaders(self, begin: Any, fetcher: Any) -> None:
+    def _start_idle_loaders(self, begin: Callable[[Any], None], fetcher: Any) -> None:
+        """Start the loaders that ``_setup_data`` held back, in a fit left to the script."""
         self._patches.close()
         begin(iter(fetcher))
 
-    def _call_epoch_hooks(self, call: Any) -> None:
-        if self._midway:
+    def _call_epoch_hooks(self, call_hooks: Callable[[], None]) -> None:
+        """Call an epoch's start hooks, and follow what averaging or unfreezing change."""
+        if self._resumes_mid_epoch:  # the restore has called them
             return
         if not self._callback_states:
-            call()
+            call_hooks()
             return
         session = self.run._session
         trainer = self.trainer
         session.snapshots.background.before_change()  # averaging may replace the weights
-        forms = list(map(optimizer_structure, trainer.optimizers))
-        call()
-        if self._has_callback("BaseFinetuning") and forms != list(
-            map(optimizer_structure, trainer.optimizers)
-        ):
-            session.stage.accept_changes()
-        schedulers = (
-            []
-            if self._has_callback("StochasticWeightAveraging")
-            else [each.scheduler for each in trainer.lr_scheduler_configs]
-        )
-        if not set(map(id, (*trainer.optimizers, *schedulers))) <= set(
-            map(id, session.stage.parts.values())
-        ):
+        structures_before = list(map(optimizer_structure, trainer.optimizers))
+        call_hooks()
+        if self._has_callback("BaseFinetuning"):
+            structures = list(map(optimizer_structure, trainer.optimizers))
+            if structures_before != structures:
+                session.stage.accept_changes()
+
+        must_be_saved = list(trainer.optimizers)
+        if not self._has_callback("StochasticWeightAveraging"):  # it saves its own scheduler
+            must_be_saved += [config.scheduler for config in trainer.lr_scheduler_configs]
+        saved_ids = set(map(id, session.stage.parts.values()))
+        if not saved_ids.issuperset(map(id, must_be_saved)):
             self.warn(
                 "the optimizer or scheduler that a callback has put in",
                 "Create it in configure_optimizers",
             )
 
-    def _unless_midway(self, method: Any) -> None:
-        if not self._midway:
+    def _unless_midway(self, method: Callable[[], None]) -> None:
+        if not self._resumes_mid_epoch:
             method()
 
     def _begin_epoch(self, _: Any, fetcher: Any) -> None:
-        self._midway = False
+        """Replace the start of the epoch loop: we read the fetcher, from the saved position."""
+        self._resumes_mid_epoch = False
         self._fetcher = fetcher
         self._batches = self.data.batches(
             fetcher, fetcher.combined_loader.flattened, self.trainer.current_epoch
         )
 
-    def _advance(self, advance: Any, fetcher: Any) -> None:
+    def _advance(self, advance: Callable[[Any], None], fetcher: Any) -> None:
+        """Count the last update, then train the next batch with this object as the fetcher."""
         self.finish_step()
         advance(self)
 
@@ -311,6 +331,7 @@ class SnapshotFit(TrainerStage):
         return batch
 
     def end_batch(self, outputs: Any) -> None:
+        """Note the batch's loss, and whether the optimizer has updated after it."""
         if not self._is_saving:
             return
         trainer = self.trainer
@@ -318,41 +339,44 @@ class SnapshotFit(TrainerStage):
         if is_engine(trainer.model):  # DeepSpeed's windows go on across the end of an epoch
             self.updated = not has_open_window(trainer.model)
         else:
-            ends_window = (
+            epoch_ends_window = (
                 progress.is_last_batch and not trainer.strategy.handles_gradient_accumulation
             )
             self.updated = (
-                ends_window or progress.current.ready % trainer.accumulate_grad_batches == 0
+                epoch_ends_window or progress.current.ready % trainer.accumulate_grad_batches == 0
             )
-        # The whole epoch is one step, as at the end of averaging.
+        # If the whole epoch is one step, as at the end of averaging, it must not look like a hang.
         if trainer.accumulate_grad_batches >= self.loop.max_batches:
             PROGRESS.show()
-        if outputs and outputs.get("loss") is not None:  # Lightning has divided it
+        if outputs and outputs.get("loss") is not None:
+            # Lightning has divided the loss by the length of the window.
             self.losses.append(outputs["loss"].detach().mean() * trainer.accumulate_grad_batches)
 
-    def _end_epoch(self, end: Any) -> None:
+    def _end_epoch(self, end: Callable[[], None]) -> None:
         self.in_phase("eval", end)
-        self.data.taken, self._batches = 0, iter(())
+        self.data.taken = 0
+        self._batches = iter(())
         self.finish_step()
 
-    def _end(self, end: Any) -> None:
+    def _end_fit(self, end: Callable[[], None]) -> None:
         self.run._session.save_last_step()  # before on_train_end can change the model
         self.in_phase("save", end)
         self._warn_if_best_is_gone()
 
-    def _save(self) -> dict[str, Any]:
+    def _save_progress(self) -> dict[str, Any]:
+        """Return the state of Lightning's loops and callbacks, for a snapshot."""
         logged = [result for _, result in self.epoch_loop._results.valid_items()]
         return {
             "epochs": self.loop.epoch_progress.state_dict(),
             "batches": self.epoch_loop.state_dict(),
             "midway": self.data.taken > 0,
-            # In the first epoch after ckpt_path.
+            # Lightning sets these in the first epoch after it has loaded ckpt_path.
             "restarting": [self.loop.restarting, self.loop._restart_stage],
             "stopped": bool(self.trainer.should_stop),
             "callbacks": self._save_callbacks(),
             "location": current_folders(),
             "metrics": dict(self.trainer.callback_metrics),
-            # We save torchmetrics.
+            # A restart loses the epoch's averages of these. Those of torchmetrics are saved.
             "averaged": [
                 result.meta.name for result in logged if result.meta.on_epoch and result.is_tensor
             ],
@@ -366,14 +390,16 @@ class SnapshotFit(TrainerStage):
         }
         return states | {key: state.save() for key, state in self._callback_states.items()}
 
-    def _plain_callbacks(self) -> list[Any]:
+    def _plain_callbacks(self) -> list[Callback]:
+        """Return the callbacks for which ``state_dict`` is enough."""
         return [
             callback
             for callback in self.trainer.callbacks
             if callback.state_key not in self._callback_states
         ]
 
-    def _load(self, state: dict[str, Any]) -> None:
+    def _load_progress(self, state: dict[str, Any]) -> None:
+        """Bring Lightning's loops and callbacks to the saved result of ``_save_progress``."""
         trainer = self.trainer
         self.loop.epoch_progress.load_state_dict(state["epochs"])
         self.epoch_loop.load_state_dict(state["batches"])
@@ -382,31 +408,35 @@ class SnapshotFit(TrainerStage):
                 value.to(trainer.strategy.root_device) if is_torch_tensor(value) else value
             )
         self._load_restart_rules(state)
-        if not trainer.lr_scheduler_configs:
-            trainer.lr_scheduler_configs.extend(self._configured)
+        if not trainer.lr_scheduler_configs:  # see ``_note_schedulers``
+            trainer.lr_scheduler_configs.extend(self._configured_schedulers)
         for key, callback_state in self._callback_states.items():
             if key in state["callbacks"]:
                 callback_state.load(state["callbacks"][key])
         if state["midway"]:
             self._repeat_epoch_start(state)
-        self._midway, trainer.should_stop = state["midway"], state["stopped"]
+        self._resumes_mid_epoch = state["midway"]
+        trainer.should_stop = state["stopped"]
+        self._load_plain_callbacks(state)
+
+    def _load_plain_callbacks(self, state: dict[str, Any]) -> None:
         for callback in self._plain_callbacks():
             saved = state["callbacks"].get(callback.state_key)
-            if saved:
-                if (
-                    callback in trainer.checkpoint_callbacks
-                    and getattr(callback, "dirpath", None)
-                    and "best_model_path" in saved
-                ):
-                    saved = self._find_checkpoints(
-                        callback, saved, FolderRelocation(state["location"])
-                    )
-                callback.load_state_dict(saved)
+            if not saved:
+                continue
+            is_model_checkpoint = (
+                callback in self.trainer.checkpoint_callbacks
+                and getattr(callback, "dirpath", None)
+                and "best_model_path" in saved
+            )
+            if is_model_checkpoint:
+                saved = self._relocate_checkpoints(
+                    callback, saved, FolderRelocation(state["location"])
+                )
+            callback.load_state_dict(saved)
 
     def _load_restart_rules(self, state: dict[str, Any]) -> None:
-        """Turn off Lightning's own rules for resuming, except those that applied to the interrupted
-        epoch.
-        """
+        """Turn off Lightning's rules for resuming, unless they held in the interrupted epoch."""
         self.loop.on_iteration_done()
         if state["midway"]:
             was_restarting, self.loop._restart_stage = state["restarting"]
@@ -416,66 +446,78 @@ class SnapshotFit(TrainerStage):
         self.epoch_loop.val_loop.on_iteration_done()
 
     def _repeat_epoch_start(self, state: dict[str, Any]) -> None:
-        """Call the hooks again, because they may set what is in no snapshot."""
+        """Repeat the start hooks of the interrupted epoch: they may set what no snapshot has."""
         with restrict_pickle(False), ExitStack() as stack:  # hooks read the script's own files
             for callback_state in self._callback_states.values():
                 stack.enter_context(callback_state.repeating_epoch_start())
-            self._start_epoch()
+            self._call_unwrapped_epoch_hooks()
         self.loop.epoch_progress.load_state_dict(state["epochs"])
-        names = ", ".join(state["averaged"])
-        if names:
+        lost_averages = ", ".join(state["averaged"])
+        if lost_averages:
             self.warn(
-                f"this epoch's average of {names}",
+                f"this epoch's average of {lost_averages}",
                 "This matters only if a scheduler or a callback monitors it",
             )
 
-    def _find_checkpoints(
-        self, callback: Any, saved: dict[str, Any], move: FolderRelocation
+    def _relocate_checkpoints(
+        self, callback: ModelCheckpoint, saved: dict[str, Any], relocation: FolderRelocation
     ) -> dict[str, Any]:
-        """Return the state of a ModelCheckpoint for its present folder.
+        """Bring the files of a ModelCheckpoint to its present folder, and return its new state.
 
-        Lightning would forget the best model if that is a new one.
+        Lightning would forget the best model if the folder is a new one.
         """
-        old = str(saved.get("dirpath"))
-        is_same_folder = not SOURCES.is_foreign and not move and os.path.isdir(old)
-        # Other nodes may not see rank 0's folder.
-        if self.trainer.strategy.broadcast(is_same_folder):
-            callback.dirpath = old  # the logger has begun a new version
+        old_folder = str(saved.get("dirpath"))
+        can_keep_folder = not SOURCES.is_foreign and not relocation and os.path.isdir(old_folder)
+        # Rank 0 decides, because other nodes may not see its folder.
+        if self.trainer.strategy.broadcast(can_keep_folder):
+            callback.dirpath = old_folder  # even if the logger has begun a new version
 
-        def relocated(path: Any, is_model: bool) -> Any:
-            is_inside = isinstance(path, str) and path.startswith(f"{old}/")
-            is_remote = "://" in f"{old}{callback.dirpath}"
-            if SOURCES.is_foreign and path and (is_model or is_inside):
-                new = _confine_checkpoint(callback, str(path).removeprefix(f"{old}/"))
-            elif is_inside and not is_remote:
-                new = str(callback.dirpath) + path.removeprefix(old)
-            else:
-                return path
-            is_there = new == path if is_remote else copy_named_file(str(path), new)
-            if not is_there and self.trainer.is_global_zero:
-                self._lost[new] = callback
-            return new
-
-        best = {
-            relocated(path, True): score for path, score in saved.get("best_k_models", {}).items()
+        relocate = partial(self._relocate_file, callback, old_folder)
+        best_models = {
+            relocate(path, is_model=True): score
+            for path, score in saved.get("best_k_models", {}).items()
         }
-        found = {key: relocated(value, key in _MODEL_PATHS) for key, value in saved.items()}
-        found |= {"dirpath": callback.dirpath, "best_k_models": best}
-        # If others have replaced it, the steps that are about to be repeated will write those
-        # again.
-        if found.get("best_model_path") in self._lost and not (
-            SOURCES.allows(old) and os.path.isdir(old) and os.listdir(old)
-        ):
-            self.run._session.warn(
-                EventReason.STATE_NOT_SAVED,
-                found["best_model_path"],
-                describe_loss(saved["best_model_path"]),
+        state = {key: relocate(value, is_model=key in _MODEL_PATHS) for key, value in saved.items()}
+        state |= {"dirpath": callback.dirpath, "best_k_models": best_models}
+
+        if state.get("best_model_path") in self._missing_checkpoints:
+            # If others have replaced it, the steps that are about to be repeated write those again.
+            may_be_replaced = (
+                SOURCES.allows(old_folder) and os.path.isdir(old_folder) and os.listdir(old_folder)
             )
-        return found
+            if not may_be_replaced:
+                self.run._session.warn(
+                    EventReason.STATE_NOT_SAVED,
+                    state["best_model_path"],
+                    describe_loss(saved["best_model_path"]),
+                )
+        return state
+
+    def _relocate_file(
+        self, callback: ModelCheckpoint, old_folder: str, path: Any, is_model: bool
+    ) -> Any:
+        """Copy one checkpoint to the callback's folder, and return its new path.
+
+        ``path`` is any value of the saved state. One that names no such file is returned unchanged.
+        ``is_model`` says that Lightning will use it as the path of a model.
+        """
+        is_inside = isinstance(path, str) and path.startswith(f"{old_folder}/")
+        is_remote = "://" in f"{old_folder}{callback.dirpath}"
+        if SOURCES.is_foreign and path and (is_model or is_inside):
+            new_path = _confine_checkpoint(callback, str(path).removeprefix(f"{old_folder}/"))
+        elif is_inside and not is_remote:
+            new_path = str(callback.dirpath) + path.removeprefix(old_folder)
+        else:
+            return path
+        # We copy no remote files.
+        is_there = new_path == path if is_remote else copy_named_file(str(path), new_path)
+        if not is_there and self.trainer.is_global_zero:
+            self._missing_checkpoints[new_path] = callback
+        return new_path
 
     def _warn_if_best_is_gone(self) -> None:
-        for path, callback in self._lost.items():
-            if path in (callback.best_model_path, *callback.best_k_models) and not os.path.exists(
-                path
-            ):
+        """Warn if one of the best checkpoints has been missing since the restart."""
+        for path, callback in self._missing_checkpoints.items():
+            is_among_best = path in (callback.best_model_path, *callback.best_k_models)
+            if is_among_best and not os.path.exists(path):
                 self.run._session.warn(EventReason.STATE_NOT_SAVED, path, GONE.format(path=path))

@@ -29,38 +29,43 @@ _TIME_OR_ID = re.compile(
     | (?<![^\W_])(?<!\d\.)(?: [0-9a-f]{{8,}} | (?=\d*[a-f])[0-9a-f]{{6,7}} )(?![^\W_])""",
     re.VERBOSE,
 )
-_opened: Counter[str] = Counter()
+_opened: Counter[str] = Counter()  # how many runs this process has opened, by their description
 
 
 def stable_name(name: str, host: str) -> str:
-    """Return a name without times, hexadecimal ids and the node's name. PURE."""
+    """Return the name with "#" for each time, hexadecimal id and the node's name. PURE."""
     name = re.sub(rf"(?<![^\W_]){re.escape(host)}(?![^\W_])", "#", name)
-    return re.sub(r"#(?:\.\d+|[-_.: ]*#)*", "#", _TIME_OR_ID.sub("#", name))
+    name = _TIME_OR_ID.sub("#", name)
+    # Merge neighboring marks, and drop fractions of a second.
+    return re.sub(r"#(?:\.\d+|[-_.: ]*#)*", "#", name)
 
 
 def next_run_key(*names: object) -> str | None:
-    """Return the key of the run that is being opened.
+    """Return the key of the run that is being opened. ``names`` are what the script calls it.
 
     Return None outside a job, and in the workers of a pool: they have no order.
     """
     job = os.environ.get("KEEPSTEP_JOB_ID")
-    processes = sys.modules.get("multiprocessing")
-    if not job or (processes and processes.parent_process()):
+    multiprocessing = sys.modules.get("multiprocessing")
+    if not job or (multiprocessing and multiprocessing.parent_process()):
         return None
-    # They move with the job.
-    folders = "|".join(
-        [rf"/\S*{re.escape(job)}[^/]*", *map(re.escape, filter(None, [os.environ.get("TMPDIR")]))]
-    )
+    # The job's own folder and the temporary one may differ after a restart, so leave them out.
+    moving_folders = rf"/\S*{re.escape(job)}[^/]*"
+    temporary = os.environ.get("TMPDIR")
+    if temporary:
+        moving_folders += f"|{re.escape(temporary)}"
     words = [
-        stable_name(re.sub(folders, "", str(word)), socket.gethostname())
+        stable_name(re.sub(moving_folders, "", str(word)), socket.gethostname())
         for word in (*stable_words(read_arguments()), *names)
     ]
-    text = repr([os.environ.get("KEEPSTEP_RANK"), *words])
-    _opened[text] += 1
-    return f"{job}-{hashlib.sha256(f'{text}{_opened[text]}'.encode()).hexdigest()[:8]}"
+    description = repr([os.environ.get("KEEPSTEP_RANK"), *words])
+    _opened[description] += 1
+    digest = hashlib.sha256(f"{description}{_opened[description]}".encode()).hexdigest()
+    return f"{job}-{digest[:8]}"
 
 
 def is_restart() -> bool:
+    """Whether the job's ranks have run before. Generations count from 0, and attempts from 1."""
     return (
         int(os.environ.get("KEEPSTEP_GENERATION") or 0) > 0
         or int(os.environ.get("KEEPSTEP_ATTEMPT") or 0) > 1

@@ -9,7 +9,8 @@ from __future__ import annotations
 import csv
 import io
 import os
-from typing import Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 from fsspec.core import url_to_fs
@@ -18,30 +19,46 @@ from keepstep.integrations.trackers.identity import is_restart
 from keepstep.patches.trackers import CSV_HISTORY
 from keepstep.state.arrays import isinstance_by_name
 
+if TYPE_CHECKING:
+    from types import ModuleType
+
+    from lightning.pytorch import Trainer
+    from lightning.pytorch.loggers.csv_logs import ExperimentWriter
+
 BACKUP_SUFFIX = ".before-restart"
 _LOGGERS = ("lightning.pytorch.loggers.CSVLogger", "pytorch_lightning.loggers.CSVLogger")
-_row_counts: WeakKeyDictionary[Any, int] = WeakKeyDictionary()  # by writer
+_row_counts: WeakKeyDictionary[ExperimentWriter, int] = WeakKeyDictionary()
 CsvRows = list[dict[str, str]]
 LogPositions = list[tuple[str, int]]  # the path of each file, and its number of rows
 
 
-def hook_csv_logger(module: Any) -> None:
+def hook_csv_logger(module: ModuleType) -> None:
     CSV_HISTORY.wrap(module.ExperimentWriter, __init__=_create_writer, log_metrics=_count_row)
 
 
-def read_log_positions(trainer: Any) -> LogPositions:
-    return CSV_HISTORY.attempt(lambda: [_position(writer) for writer in _writers(trainer)]) or []
+def read_log_positions(trainer: Trainer) -> LogPositions:
+    """Flush the trainer's CSV files, and return where they end. Empty if that fails."""
+    return (
+        CSV_HISTORY.attempt(
+            lambda: [_flush_and_locate(writer) for writer in _find_writers(trainer)]
+        )
+        or []
+    )
 
 
-def rewind_logs(trainer: Any, positions: LogPositions) -> None:
-    """Fill the trainer's files with the rows up to ``positions``, which may be in the folder of an
-    earlier start.
+def rewind_logs(trainer: Trainer, positions: LogPositions) -> None:
+    """Fill the trainer's files with the rows up to ``positions``.
+
+    These may name files in the folder of an earlier start.
     """
-    for writer, (path, count) in zip(_writers(trainer), positions, strict=False):
+    for writer, (path, count) in zip(_find_writers(trainer), positions, strict=False):
         CSV_HISTORY.attempt(_rewind, writer, path, count)
 
 
-def _create_writer(create: Any, writer: Any, log_dir: str, *args: Any, **options: Any) -> None:
+def _create_writer(
+    create: Callable[..., None], writer: ExperimentWriter, log_dir: str, *args: Any, **options: Any
+) -> None:
+    """Wrap the writer's ``__init__``, which deletes its file: back that up after a restart."""
     if is_restart():
         _back_up(os.path.join(log_dir, writer.NAME_METRICS_FILE))
     create(writer, log_dir, *args, **options)
@@ -49,27 +66,31 @@ def _create_writer(create: Any, writer: Any, log_dir: str, *args: Any, **options
     _row_counts[writer] = 0
 
 
-def _count_row(log: Any, writer: Any, *args: Any, **options: Any) -> None:
+def _count_row(
+    log: Callable[..., None], writer: ExperimentWriter, *args: Any, **options: Any
+) -> None:
     log(writer, *args, **options)
     if writer in _row_counts:
         _row_counts[writer] += 1
 
 
-def _writers(trainer: Any) -> list[Any]:
+def _find_writers(trainer: Trainer) -> list[ExperimentWriter]:
     writers = [
         logger.experiment for logger in trainer.loggers if isinstance_by_name(logger, *_LOGGERS)
     ]
     return [writer for writer in writers if writer in _row_counts]  # only rank 0 has real ones
 
 
-def _position(writer: Any) -> tuple[str, int]:
+def _flush_and_locate(writer: ExperimentWriter) -> tuple[str, int]:
+    """Write the pending rows. Return the file's absolute path or URL, and its number of rows."""
     if writer.metrics:
         writer.save()
     path = writer.metrics_file_path
     return path if "://" in path else os.path.abspath(path), _row_counts[writer]
 
 
-def _rewind(writer: Any, source: str, count: int) -> None:
+def _rewind(writer: ExperimentWriter, source: str, count: int) -> None:
+    """Replace the writer's file with the first ``count`` rows of the file ``source``."""
     rows = _read_history(source)[:count]
     if len(rows) < count:
         print(
@@ -105,6 +126,7 @@ def _read_history(url: str) -> CsvRows:
 
 
 def _read_rows(url: str) -> CsvRows:
+    """Return the rows of a CSV file, without empty cells and without a torn last line."""
     files, path = url_to_fs(url)
     if not files.isfile(path):
         return []

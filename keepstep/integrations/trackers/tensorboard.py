@@ -10,33 +10,42 @@ import inspect
 import os
 import socket
 import time
-from typing import Any
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 from keepstep.common.tracker_flush import FLUSHERS
 from keepstep.integrations.trackers.identity import next_run_key
 from keepstep.patches.trackers import LOGGER_VERSION, TRAINER_FOLDER, WRITER_FOLDER
 
+if TYPE_CHECKING:
+    from types import ModuleType
+
+    from lightning.pytorch.loggers import TensorBoardLogger
+    from transformers import TrainingArguments
+    from transformers.integrations import TensorBoardCallback
+
 FLUSH_SECONDS = 1  # a killed rank loses what it has not written, and the default is two minutes
 _writers: WeakSet[Any] = WeakSet()
 
 
-def hook_writer(module: Any) -> None:
+def hook_writer(module: ModuleType) -> None:
     """Make the SummaryWriter of PyTorch or tensorboardX keep its folder across restarts."""
     WRITER_FOLDER.wrap(module.SummaryWriter, __init__=_create_writer)
 
 
-def _create_writer(create: Any, /, *args: Any, **options: Any) -> None:
+def _create_writer(create: Callable[..., None], /, *args: Any, **options: Any) -> None:
+    """Wrap ``SummaryWriter.__init__``: give it a lasting default folder, and flush it often."""
     call = inspect.signature(create).bind(*args, **options)
-    given = call.arguments
-    folder = given.get("log_dir") or given.get("logdir")
-    comment = given.get("comment") or ""
+    arguments = call.arguments
+    folder = arguments.get("log_dir") or arguments.get("logdir")
+    comment = arguments.get("comment") or ""
     if not folder and (key := next_run_key("writer", comment)):
-        given["log_dir"] = os.path.join("runs", key + comment)
+        arguments["log_dir"] = os.path.join("runs", key + comment)
     if "://" not in str(folder):
-        given.setdefault("flush_secs", FLUSH_SECONDS)
+        arguments.setdefault("flush_secs", FLUSH_SECONDS)
     create(*call.args, **call.kwargs)
-    _writers.add(args[0])
+    _writers.add(args[0])  # the writer's ``self``
     FLUSHERS["TensorBoard"] = _flush
 
 
@@ -46,37 +55,47 @@ def _flush() -> None:
         writer.flush()
 
 
-def hook_transformers(module: Any) -> None:
+def hook_transformers(module: ModuleType) -> None:
     TRAINER_FOLDER.wrap(module.TensorBoardCallback, on_train_begin=_choose_folder)
 
 
-def _choose_folder(begin: Any, callback: Any, args: Any, *others: Any, **options: Any) -> Any:
-    runs = os.path.join(args.output_dir, "runs")
+def _choose_folder(
+    begin: Callable[..., Any],
+    callback: TensorBoardCallback,
+    args: TrainingArguments,
+    *others: Any,
+    **options: Any,
+) -> Any:
+    """Wrap the callback's ``on_train_begin``: replace its default folder with a lasting one."""
+    runs_folder = os.path.join(args.output_dir, "runs")
     if hasattr(callback, "logging_dir"):
         owner = callback
         is_default = callback.logging_dir is None
     else:  # transformers 4 has already named a folder after the time and the node
         owner = args
-        is_default = os.path.dirname(args.logging_dir) == runs and args.logging_dir.endswith(
+        is_default = os.path.dirname(args.logging_dir) == runs_folder and args.logging_dir.endswith(
             f"_{socket.gethostname()}"
         )
     if is_default and (key := next_run_key("trainer", args.output_dir)):
-        owner.logging_dir = os.path.join(runs, key)
+        owner.logging_dir = os.path.join(runs_folder, key)
     return begin(callback, args, *others, **options)
 
 
-def hook_lightning(module: Any) -> None:
+def hook_lightning(module: ModuleType) -> None:
     """Make the TensorBoardLogger of Lightning or Fabric keep its version across restarts."""
     LOGGER_VERSION.wrap(module.TensorBoardLogger, _get_next_version=_choose_version)
 
 
-def _choose_version(choose: Any, logger: Any) -> Any:
-    """Keep the number of the version, in a file beside the versions."""
+def _choose_version(choose: Callable[[TensorBoardLogger], int], logger: TensorBoardLogger) -> int:
+    """Wrap the logger's choice of a version: after a restart, return the same number.
+
+    A hidden file beside the versions holds it.
+    """
     from fsspec.core import url_to_fs  # it comes with Lightning
 
-    if os.environ.get("KEEPSTEP_RANK") != "0" or not (
-        key := next_run_key("lightning", logger.root_dir)
-    ):
+    is_first_rank = os.environ.get("KEEPSTEP_RANK") == "0"
+    key = next_run_key("lightning", logger.root_dir) if is_first_rank else None
+    if not key:
         return choose(logger)
     files, path = url_to_fs(os.path.join(logger.root_dir, f".{key}"))
     with contextlib.suppress(OSError, ValueError):

@@ -7,38 +7,47 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Callable
 from functools import cache, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
 from keepstep.common.tracker_flush import FLUSHERS
 from keepstep.integrations.trackers.identity import is_restart, next_run_key
 from keepstep.patches.trackers import WANDB_CONFIG, WANDB_RUN
 
-# Seconds between W&B's writes to its file, and between its uploads. Both are 15 by default, and a
-# killed rank loses that much.
-WRITES = "x_transaction_log_flush_interval"
-UPLOADS = "x_file_stream_transmit_interval"
-INTERVALS = {WRITES: 1, UPLOADS: 5}
-_unlocked: WeakSet[Any] = WeakSet()  # the configs of resumed runs
+if TYPE_CHECKING:
+    from types import ModuleType
+
+# W&B's settings for the seconds between writes to its file, and between uploads. Both are 15 by
+# default, and a killed rank loses that much.
+WRITE_INTERVAL = "x_transaction_log_flush_interval"
+UPLOAD_INTERVAL = "x_file_stream_transmit_interval"
+INTERVALS = {WRITE_INTERVAL: 1, UPLOAD_INTERVAL: 5}
+_resumed_configs: WeakSet[Any] = WeakSet()  # the configs of resumed runs
 
 
-def hook_wandb(wandb: Any) -> None:
+def hook_wandb(wandb: ModuleType) -> None:
+    """Wrap ``wandb.init``, and shorten W&B's intervals unless the user has set them."""
     WANDB_RUN.wrap(wandb, init=_continue_run)
-    for name, seconds in INTERVALS.items() if WANDB_RUN.is_on else ():
-        if not any(variable.endswith(name[1:].upper()) for variable in os.environ):
+    if not WANDB_RUN.is_on:
+        return
+    for name, seconds in INTERVALS.items():
+        suffix = name.removeprefix("x").upper()  # the user's variable may lack the "X"
+        if not any(variable.endswith(suffix) for variable in os.environ):
             os.environ[f"WANDB_{name.upper()}"] = str(seconds)
 
 
-def _continue_run(init: Any, /, *args: Any, **options: Any) -> Any:
-    added = {} if len(args) > 3 else _resume_options(options)  # the fourth is the id
+def _continue_run(init: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    """Wrap ``wandb.init``, so that a restart continues the same run."""
+    has_positional_id = len(args) > 3  # the id is the fourth parameter
+    added = {} if has_positional_id else _resume_options(options)
     run = init(*args, **options | added)
     if added and is_restart():
         WANDB_CONFIG.attempt(_unlock_config, run.config)
     if not run.disabled:
-        FLUSHERS["W&B"] = partial(
-            _wait_for_flush, getattr(run.settings, WRITES if run.offline else UPLOADS, None)
-        )
+        interval_name = WRITE_INTERVAL if run.offline else UPLOAD_INTERVAL
+        FLUSHERS["W&B"] = partial(_wait_for_flush, getattr(run.settings, interval_name, None))
         if is_restart():
             print(
                 "keepstep: If a rank was killed, W&B may lack its last values. "
@@ -49,7 +58,10 @@ def _continue_run(init: Any, /, *args: Any, **options: Any) -> Any:
 
 
 def _wait_for_flush(interval_s: float | None) -> None:
-    """W&B flushes on request only in ``finish``, which would announce the end of the run."""
+    """Wait until W&B has flushed by itself.
+
+    It flushes on request only in ``finish``, which would announce the end of the run.
+    """
     if interval_s:
         time.sleep(interval_s + 1)
     else:
@@ -64,33 +76,35 @@ def _resume_options(options: dict[str, Any]) -> dict[str, str]:
     """Return the options that continue the run, except where the user has chosen."""
     settings = options.get("settings")
 
-    def chosen(name: str) -> Any:
+    def user_choice(name: str) -> Any:
         setting = (
             settings.get(name) if isinstance(settings, dict) else getattr(settings, name, None)
         )
         return options.get(name) or setting or os.environ.get(f"WANDB_{name.upper()}")
 
-    if chosen("resume") not in (None, "", "allow") or any(
-        map(chosen, ("resume_from", "fork_from", "sweep_id", "launch"))
-    ):
+    if user_choice("resume") not in (None, "", "allow"):
         return {}
-    # A script may pass the id that it has saved, but only after a restart. Its later runs must keep
-    # their keys.
+    # With any of these, something else decides which run this is.
+    if any(map(user_choice, ("resume_from", "fork_from", "sweep_id", "launch"))):
+        return {}
+    # Take a key even if the script passes an id. It may do so only after a restart, and its later
+    # runs must keep their keys.
     key = next_run_key("wandb", *map(options.get, ("project", "group", "job_type", "name")))
     if key is None:
         return {}
-    if options.get("id") or chosen("run_id"):
+    if options.get("id") or user_choice("run_id"):
         return {"resume": "allow"} if is_restart() else {}
     return {"id": key, "resume": "allow"}
 
 
 def _unlock_config(config: Any) -> None:
-    """A resumed run has its earlier config, so a value such as the node's name would raise an
-    error.
+    """Let the script change the values in the config of a resumed run.
+
+    It has its earlier config, so a new value such as the node's name would raise an error.
     """
     kind: type = type(config)
     _hook_configs(kind)
-    _unlocked.add(config)
+    _resumed_configs.add(config)
 
 
 @cache
@@ -100,15 +114,20 @@ def _hook_configs(kind: type) -> None:
     WANDB_CONFIG.decorate(kind, __setitem__=_assign_by_update, __setattr__=_assign_by_update)
 
 
-def _update_config(update: Any, config: Any, d: Any, allow_val_change: bool | None = None) -> Any:
-    return update(
-        config, d, allow_val_change is not False if config in _unlocked else allow_val_change
-    )
+def _update_config(
+    update: Callable[..., Any], config: Any, d: Any, allow_val_change: bool | None = None
+) -> Any:
+    """Wrap ``Config.update``, with W&B's names. A resumed config allows changes by default."""
+    if config in _resumed_configs:
+        allow_val_change = allow_val_change is not False
+    return update(config, d, allow_val_change)
 
 
-def _assign_by_update(original: Any) -> Any:
+def _assign_by_update(original: Callable[..., None]) -> Callable[..., None]:
+    """Decorate a setter of ``Config``, so that a resumed config goes through our ``update``."""
+
     def assign(config: Any, key: str, value: Any) -> None:
-        if config in _unlocked:
+        if config in _resumed_configs:
             config.update({key: value})
         else:
             original(config, key, value)

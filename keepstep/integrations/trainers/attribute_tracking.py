@@ -76,11 +76,10 @@ FLAG_WITHHELD = (
     "because it was set together with {lost}, which cannot be saved. "
     "Create that before training begins"
 )
-OWN_STATE = "state_dict()"  # key beside the attributes
-FILES = "files()"  # key beside the owners
-# values; a larger attribute is left to its owner's state_dict, so that snapshots do not have it
-# twice.
-SMALL = 65536
+STATE_DICT_KEY = "state_dict()"  # stands beside the attributes of an owner
+FILES_KEY = "files()"  # stands beside the owners
+# A larger attribute is left to its owner's state_dict, so that snapshots do not have it twice.
+MAX_DUPLICATED_VALUES = 65536
 _SET_BY_KERAS = frozenset({"params", "model", "_model", "progbar"})
 
 
@@ -88,10 +87,10 @@ def name_by_class(objects: Iterable[Any]) -> dict[str, Any]:
     """Name objects by their class, with a number from the second of a class on."""
     named = {}
     counts = Counter[str]()
-    for each in objects:
-        name = type(each).__qualname__
+    for item in objects:
+        name = type(item).__qualname__
         counts[name] += 1
-        named[name if counts[name] == 1 else f"{name}#{counts[name]}"] = each
+        named[name if counts[name] == 1 else f"{name}#{counts[name]}"] = item
     return named
 
 
@@ -99,20 +98,23 @@ class _ShardedWatcher(WatchFactory):
     """Creates watches, also for the shards of models that FSDP or DeepSpeed has wrapped."""
 
     def watch_sharded(self, model: Any, depth: int) -> ValueWatch:
-        # It imports torch.
+        # Import it late, because it imports torch.
         from keepstep.integrations.trainers.sharded_attributes import watch_sharded
 
         return watch_sharded(model, self, depth)
 
 
 class AttributeTracker:
-    """A part with the attributes of ``owners``.
+    """A part that saves and restores the attributes of ``owners``.
 
     Create it after the hooks for the start of training have run.
 
     ``parts`` are objects that are saved elsewhere. For a torch module among the owners, that must
     include its weights. An owner's own ``state_dict`` is saved too, unless it is a part or belongs
     to Lightning. ``warn`` is ``RankReporter.warn``.
+
+    A *lost* attribute is one that cannot be saved, such as an open file. A flag that became True
+    together with it may mean "this is set up". So a restore *withholds* that flag.
     """
 
     def __init__(
@@ -123,70 +125,79 @@ class AttributeTracker:
     ) -> None:
         self.attribute_owners = dict(owners)
         self._warn = warn
-        self._known = KnownObjects({**parts, **owners})
+        self._known_objects = KnownObjects({**parts, **owners})
+        owner_packages = {package_of(type(owner)) for owner in owners.values()}
         self._allowlist = RestoreAllowlist(
-            {package_of(type(owner)) for owner in owners.values()}
-            - TRAINERS
-            - KERAS
-            - {"torch", "keepstep"}
+            owner_packages - TRAINERS - KERAS - {"torch", "keepstep"}
         )
-        self._owners: dict[str, FieldsWatch] = {}
-        # By path of an object: its attributes that training had set to True at the last snapshot.
-        self._flags: dict[str, set[Any]] = {}
+        # By an object's path: its attributes that training had set to True at the last snapshot.
+        self._true_flags: dict[str, set[Any]] = {}
         # By that path and a lost attribute: the flags that were set together with it.
-        self._guards: dict[str, dict[Any, set[Any]]] = {}
-        # Object, its path, flag, lost attribute.
-        self._withheld: list[tuple[FieldsWatch, str, Any, Any]] = []
-        watcher = _ShardedWatcher(self._known, self._allowlist)
-        for name, owner in owners.items():
-            for key, each, managed in _holders(name, owner):
-                self._owners[key] = FieldsWatch(
-                    each, watcher, 0, weights=False, skipped=_skipped_attributes(each) | managed
-                )
-                self._owners[key].locked = _keras_paths(each) | _trainer_constants(each)
-        self._name_keys()
-        self._files = {
+        self._setup_flags: dict[str, dict[Any, set[Any]]] = {}
+        # From the last restore, each as (object, its path, flag, lost attribute).
+        self._withheld_flags: list[tuple[FieldsWatch, str, Any, Any]] = []
+        self._watches = self._watch_owners(owners)
+        self._name_dict_keys()
+        # The model files that the owners name from the start.
+        self._constant_paths = {
             path
-            for name in owners.keys() & self._owners.keys()
-            for path in _constant_files(self._owners[name])
+            for name in owners.keys() & self._watches.keys()
+            for path in _constant_files(self._watches[name])
         }
+
         stateful = {name: owner for name, owner in owners.items() if has_state_dict(owner)}
-        self._with_state = {
+        # The names of the owners whose ``state_dict`` does not come from a trainer's library.
+        self._owners_with_state_dict = {
             name
             for name, owner in stateful.items()
             if package_of(type(owner).state_dict) not in TRAINERS
         }
-        in_parts = set(map(id, parts.values()))
+        part_ids = set(map(id, parts.values()))
         saved_elsewhere = {
             name
             for name, owner in stateful.items()
-            if id(owner) in in_parts or hasattr(owner, "state_key")
+            if id(owner) in part_ids or hasattr(owner, "state_key")  # as Lightning's callbacks do
         }
-        self._asked = self._with_state - saved_elsewhere
+        # Those of them whose ``state_dict`` this tracker saves.
+        self._owners_saved_here = self._owners_with_state_dict - saved_elsewhere
 
-    def _name_keys(self) -> None:
-        """Name the objects that dicts may use as keys.
+    def _watch_owners(self, owners: Mapping[str, Any]) -> dict[str, FieldsWatch]:
+        """Return a watch for each owner by name. A model has one for each of its modules."""
+        watcher = _ShardedWatcher(self._known_objects, self._allowlist)
+        watches = {}
+        for owner_name, owner in owners.items():
+            for name, holder, managed in _list_holders(owner_name, owner):
+                skipped = _skipped_attributes(holder) | managed
+                watch = FieldsWatch(holder, watcher, 0, weights=False, skipped=skipped)
+                watch.locked = _keras_paths(holder) | _trainer_constants(holder)
+                watches[name] = watch
+        return watches
 
-        Attributes come first: a restart may skip the work that has filled a dict.
+    def _name_dict_keys(self) -> None:
+        """Name the objects that dicts may use as keys, so that a restart finds them again.
+
+        Prefer the path of an attribute to a place in a dict: a restart may skip the work that has
+        filled the dict.
         """
-        held = [
-            found for name, owner in self._owners.items() for found in _held_values(name, owner)
+        attributes = [
+            attribute
+            for name, watch in self._watches.items()
+            for attribute in _held_values(name, watch)
         ]
-        for path, value in held:
-            self._known.add_key(path, value)
-        for path, value in held:
-            for index, key in (
-                enumerate(islice(value, WATCHED_ITEMS)) if isinstance(value, dict) else ()
-            ):
-                self._known.add_key(f"{path}#{index}", key)
+        for path, value in attributes:
+            self._known_objects.add_key(path, value)
+        for path, value in attributes:
+            if isinstance(value, dict):
+                for index, key in enumerate(islice(value, WATCHED_ITEMS)):
+                    self._known_objects.add_key(f"{path}#{index}", key)
 
     def keep_changes(self, earlier: AttributeTracker, changes: Mapping[str, Any]) -> None:
         """Also save ``changes``, a result of ``earlier.state_dict()``.
 
         Use it for work before training that a restart leaves out.
         """
-        for name in changes.keys() & self._owners.keys():
-            self._owners[name].rewind(earlier._owners[name], changes[name])
+        for name in changes.keys() & self._watches.keys():
+            self._watches[name].rewind(earlier._watches[name], changes[name])
 
     # -- saving
 
@@ -196,92 +207,102 @@ class AttributeTracker:
         Warn about those that cannot be saved.
         """
         self._warn_about_withheld_flags()
-        saver = ValueSaver(self._known, self._allowlist)
+        saver = ValueSaver(self._known_objects, self._allowlist)
         state = {}
-        for name, owner in self._owners.items():
-            if name not in self._asked and owner.is_untouched():
+        for name, watch in self._watches.items():
+            if name not in self._owners_saved_here and watch.is_untouched():
                 continue
-            unsaved: dict[str, Any] = {}
-            changes = self._changes(owner, name, saver, unsaved)
-            if name in self._with_state:
-                changes = {key: node for key, node in changes.items() if _size(node) <= SMALL}
-                unsaved = {}
-            if name in self._asked:
-                changes[OWN_STATE] = owner.value.state_dict()
-            for path, value in unsaved.items():
-                if path.removeprefix(f"{name}.").partition(".")[0] not in find_library_attributes(
-                    KERAS, owner.value
-                ):  # Keras creates it again
-                    self._warn(
-                        EventReason.STATE_NOT_SAVED,
-                        path,
-                        UNSAVED.format(path=path, what=_describe(value)),
-                    )
+            changes = self._save_owner(name, watch, saver)
             if changes:
                 state[name] = changes
-        files = {
-            path: path in saver.files
-            for path in sorted(saver.files | self._files)
+        # For each model file: does a changed attribute name it?
+        changed_by_path = {
+            os.path.abspath(path): path in saver.files
+            for path in sorted(saver.files | self._constant_paths)
             if os.path.exists(path)
         }
-        if files:
-            state[FILES] = {
-                "location": current_folders(),
-                "changed": {os.path.abspath(path): changed for path, changed in files.items()},
-            }
+        if changed_by_path:
+            state[FILES_KEY] = {"location": current_folders(), "changed": changed_by_path}
         return state
 
-    def _changes(
+    def _save_owner(self, name: str, watch: FieldsWatch, saver: ValueSaver) -> dict[Any, Any]:
+        """Return the changed attributes of one owner, and its ``state_dict`` if we save that."""
+        unsaved: dict[str, Any] = {}
+        changes = self._save_fields(watch, name, saver, unsaved)
+        if name in self._owners_with_state_dict:
+            # Trust its ``state_dict`` with what is large, and with what we cannot save.
+            changes = {
+                key: node
+                for key, node in changes.items()
+                if _count_array_values(node) <= MAX_DUPLICATED_VALUES
+            }
+            unsaved = {}
+        if name in self._owners_saved_here:
+            changes[STATE_DICT_KEY] = watch.value.state_dict()
+        for path, value in unsaved.items():
+            attribute = path.removeprefix(f"{name}.").partition(".")[0]
+            # Keras creates its own attributes again.
+            if attribute not in find_library_attributes(KERAS, watch.value):
+                text = UNSAVED.format(path=path, what=_describe(value))
+                self._warn(EventReason.STATE_NOT_SAVED, path, text)
+        return changes
+
+    def _save_fields(
         self, parent: FieldsWatch, path: str, saver: ValueSaver, unsaved: dict[str, Any]
     ) -> dict[Any, ValueNode]:
-        now = parent.fields()
-        found = {}
-        for key in parent.watches | now:
-            watch = parent.watches.get(key)
-            if key not in now:
-                found[key] = {"deleted": True}
-            elif type(watch) is not ValueWatch or now[key] is not watch.value or watch.dirty:
-                seen = len(saver.seen)
-                try:
-                    node = self._change(watch, now[key], f"{path}.{key}", saver, unsaved)
-                    if node:
-                        if not parent.may_restore(key):
-                            raise DisallowedValueError(now[key])
-                        found[key] = node
-                except Exception as error:
-                    # The script's objects can be anything, and must not end training.
-                    while len(saver.seen) > seen:  # nothing may refer to the parts of this value
-                        saver.seen.popitem()
-                    found[key] = {"lost": True}
-                    if isinstance(error, DisallowedValueError):
-                        text = NOT_ALLOWED.format(path=f"{path}.{key}", what=_describe(error.value))
-                        self._warn(EventReason.STATE_NOT_SAVED, f"{path}.{key}", text)
-                    elif not _has_only_tools(now[key]):
-                        unsaved[f"{path}.{key}"] = (
-                            error.value if isinstance(error, UnsavableValueError) else now[key]
-                        )
-        if found:
-            self._note_guards(found, path)
-        return found
+        """Return a node for each changed attribute of the watched object at ``path``.
 
-    def _note_guards(self, changes: dict[Any, ValueNode], path: str) -> None:
-        """Add to each lost value the flags that may say that it is set up: those that became True
-        when it appeared.
+        One that cannot be saved is marked as lost, and added to ``unsaved`` by its path.
         """
+        fields = parent.fields()
+        changes = {}
+        for key in parent.watches | fields:
+            if key not in fields:
+                changes[key] = {"deleted": True}
+                continue
+            watch = parent.watches.get(key)
+            value = fields[key]
+            # A plain ``ValueWatch`` is for values that cannot change in place.
+            if type(watch) is ValueWatch and value is watch.value and not watch.dirty:
+                continue
+            field_path = f"{path}.{key}"
+            seen_before = len(saver.seen)
+            try:
+                node = self._save_value(watch, value, field_path, saver, unsaved)
+                if node:
+                    if not parent.may_restore(key):
+                        raise DisallowedValueError(value)
+                    changes[key] = node
+            except Exception as error:
+                # The script's objects can be anything, and must not end training.
+                while len(saver.seen) > seen_before:  # nothing may refer to the parts of this value
+                    saver.seen.popitem()
+                changes[key] = {"lost": True}
+                if isinstance(error, DisallowedValueError):
+                    text = NOT_ALLOWED.format(path=field_path, what=_describe(error.value))
+                    self._warn(EventReason.STATE_NOT_SAVED, field_path, text)
+                elif not _has_only_tools(value):
+                    culprit = error.value if isinstance(error, UnsavableValueError) else value
+                    unsaved[field_path] = culprit
+        if changes:
+            self._note_setup_flags(changes, path)
+        return changes
+
+    def _note_setup_flags(self, changes: dict[Any, ValueNode], path: str) -> None:
+        """Add to each lost attribute in ``changes`` the flags that became True when it appeared."""
         flags = _find_flags(changes)
-        new_flags = flags - self._flags.get(path, set())
-        earlier = self._guards.get(path, {})
-        self._flags[path] = flags
-        self._guards[path] = {
-            key: earlier.get(key, new_flags) for key, node in changes.items() if "lost" in node
-        }
-        for key, guards in self._guards[path].items():
-            changes[key]["guards"] = [flag for flag in changes if flag in guards]
+        new_flags = flags - self._true_flags.get(path, set())
+        self._true_flags[path] = flags
+        earlier = self._setup_flags.get(path, {})
+        lost_keys = [key for key, node in changes.items() if "lost" in node]
+        self._setup_flags[path] = {key: earlier.get(key, new_flags) for key in lost_keys}
+        for key, setup_flags in self._setup_flags[path].items():
+            changes[key]["guards"] = [flag for flag in changes if flag in setup_flags]
 
     def _warn_about_withheld_flags(self) -> None:
-        """A flag that the script has set again by now was rightly withheld."""
-        while self._withheld:
-            parent, path, flag, lost = self._withheld.pop()
+        """Warn about each flag that the restore withheld, unless the script has set it again."""
+        while self._withheld_flags:
+            parent, path, flag, lost = self._withheld_flags.pop()
             if parent.fields().get(flag) is not True:
                 self._warn(
                     EventReason.STATE_NOT_SAVED,
@@ -289,7 +310,7 @@ class AttributeTracker:
                     FLAG_WITHHELD.format(path=f"{path}.{flag}", lost=lost),
                 )
 
-    def _change(
+    def _save_value(
         self,
         watch: ValueWatch | None,
         value: Any,
@@ -297,20 +318,24 @@ class AttributeTracker:
         saver: ValueSaver,
         unsaved: dict[str, Any],
     ) -> ValueNode | None:
-        if (
-            watch is not None
-            and type(value) in SCALARS
-            and not watch.dirty
-            and trees_equal(value, watch.value)
-        ):
-            return None
-        if watch is None or value is not watch.value or type(value) in SCALARS:
-            if watch is not None and type(watch.value) in SCALARS:
-                watch.dirty = True
+        """Return the node for the present ``value`` of one attribute, or None if it is unchanged.
+
+        ``watch`` has the value from the start of training, and is None for a new attribute.
+        """
+        if watch is None:
             return saver.save(value, path)
+        is_scalar = type(value) in SCALARS
+        if is_scalar and not watch.dirty and trees_equal(value, watch.value):
+            return None
+        if is_scalar or value is not watch.value:  # the attribute was assigned
+            if type(watch.value) in SCALARS:
+                watch.dirty = True  # save it from now on, even if it changes back
+            return saver.save(value, path)
+
+        # It is still the same object, so look for changes in place.
         if isinstance(watch, FieldsWatch) and watch.by_field:
             saver.seen[id(value)] = path, value
-            changes = self._changes(watch, path, saver, unsaved)
+            changes = self._save_fields(watch, path, saver, unsaved)
             return {"fields": changes} if changes else None
         watch.dirty = watch.dirty or watch.changed()
         return {"in_place": watch.save(saver, path)} if watch.dirty else None
@@ -319,86 +344,96 @@ class AttributeTracker:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the saved attributes. Warn about those that do not fit."""
-        files = state.get(FILES, {"location": current_folders(), "changed": {}})
-        move = FolderRelocation(files["location"])
-        for path, changed in files["changed"].items():
+        files = state.get(FILES_KEY, {"location": current_folders(), "changed": {}})
+        relocation = FolderRelocation(files["location"])
+        self._copy_model_files(files["changed"], relocation)
+        loader = ValueLoader(self._known_objects, self._allowlist, relocation)
+        for name, watch in self._watches.items():
+            changes = dict(state.get(name, {}))
+            own_state = changes.pop(STATE_DICT_KEY, None)
+            # With Keras, this runs after ``run.restore``, so it needs its own guard.
+            with restrict_pickle(SOURCES.is_imported):
+                if own_state is not None and name in self._owners_saved_here:
+                    watch.value.load_state_dict(own_state)
+                resets_scalars = name not in self._owners_with_state_dict
+                self._restore_fields(watch, changes, name, loader, resets_scalars)
+
+    def _copy_model_files(
+        self, changed_by_path: dict[str, bool], relocation: FolderRelocation
+    ) -> None:
+        """Bring the files that the saved attributes name to this job's folders, or warn."""
+        for path, changed in changed_by_path.items():
             if not path.endswith(SUFFIXES):  # it could replace the job's code
                 raise StateError(
                     f"restore: the checkpoint names {path!r} as a model file, "
                     "so KeepStep did not write it. Use another one"
                 )
+            is_there = copy_named_file(path, relocation.relocate_path(path), replace=changed)
             # Within a job, the steps that are about to be repeated may have replaced the file.
-            if not copy_named_file(path, move.relocate_path(path), replace=changed) and (
-                move or not changed
-            ):
+            may_be_replaced = changed and not relocation
+            if not is_there and not may_be_replaced:
                 self._warn(EventReason.STATE_NOT_SAVED, path, describe_loss(path))
-        loader = ValueLoader(self._known, self._allowlist, move)
-        for name, owner in self._owners.items():
-            changes = dict(state.get(name, {}))
-            own_state = changes.pop(OWN_STATE, None)
-            # With Keras, this runs after ``run.restore``.
-            with restrict_pickle(SOURCES.is_imported):
-                if own_state is not None and name in self._asked:
-                    owner.value.load_state_dict(own_state)
-                self._restore(owner, changes, name, loader, resets=name not in self._with_state)
 
-    def _restore(
+    def _restore_fields(
         self,
         parent: FieldsWatch,
         changes: dict[Any, ValueNode],
         path: str,
         loader: ValueLoader,
-        resets: bool,
+        resets_scalars: bool,
     ) -> None:
-        """``resets``: undo what hooks that ran again have done to numbers that training had left
-        alone.
+        """Apply the saved ``changes`` to the attributes of the watched object at ``path``.
+
+        Hooks that run again after a restart may change scalars that training had left alone.
+        ``resets_scalars`` sets those back.
         """
-        now = parent.fields()
-        withheld = _find_guards(changes, now)
-        self._withheld += [(parent, path, flag, lost) for flag, lost in withheld.items()]
-        self._flags[path] = _find_flags(changes) - withheld.keys()
+        fields = parent.fields()
+        withheld = _find_flags_to_withhold(changes, fields)
+        self._withheld_flags += [(parent, path, flag, lost) for flag, lost in withheld.items()]
+        self._true_flags[path] = _find_flags(changes) - withheld.keys()
         for key in parent.watches | changes:
             watch = parent.watches.get(key)
-            node = changes.get(key, {})
-            inner = f"{path}.{key}"
+            node = changes.get(key, {})  # empty if training had not changed it
+            field_path = f"{path}.{key}"
             if "lost" in node or key in withheld:
                 continue
             try:
                 if node and not parent.may_restore(key):
                     raise LookupError(f"KeepStep does not set {key}")
                 if "deleted" in node:
-                    if key in now:
+                    if key in fields:
                         delattr(parent.value, key)
-                elif node or isinstance(watch, FieldsWatch):
-                    value = self._restored(watch, node, inner, loader, resets)
-                    if node and (key not in now or now[key] is not value):
+                elif node:
+                    value = self._restore_value(watch, node, field_path, loader, resets_scalars)
+                    if key not in fields or fields[key] is not value:
                         set_field(parent.value, key, value)
-                elif (
-                    resets
-                    and watch
-                    and key in now
-                    and now[key] is not watch.value
-                    and {type(now[key]), type(watch.value)} <= SCALARS
-                ):
-                    set_field(parent.value, key, watch.value)
+                elif isinstance(watch, FieldsWatch):  # it may have scalars to reset
+                    self._restore_value(watch, node, field_path, loader, resets_scalars)
+                elif resets_scalars and watch and key in fields:
+                    are_scalars = type(fields[key]) in SCALARS and type(watch.value) in SCALARS
+                    if are_scalars and fields[key] is not watch.value:
+                        set_field(parent.value, key, watch.value)
             except LOAD_ERRORS as error:
-                self._warn(
-                    EventReason.STATE_NOT_SAVED, inner, UNRESTORED.format(path=inner, error=error)
-                )
+                text = UNRESTORED.format(path=field_path, error=error)
+                self._warn(EventReason.STATE_NOT_SAVED, field_path, text)
 
-    def _restored(
+    def _restore_value(
         self,
         watch: ValueWatch | None,
         node: ValueNode,
         path: str,
         loader: ValueLoader,
-        resets: bool,
+        resets_scalars: bool,
     ) -> Any:
+        """Return the value for one attribute: the watched object, changed in place, or a new one.
+
+        ``node`` comes from ``_save_value``. Raises LookupError if it does not fit the attribute.
+        """
         if not node or "fields" in node:
             if not isinstance(watch, FieldsWatch):
                 raise LookupError("it has another type")
             loader.seen[path] = watch.value
-            self._restore(watch, node.get("fields", {}), path, loader, resets)
+            self._restore_fields(watch, node.get("fields", {}), path, loader, resets_scalars)
             return watch.value
         if "in_place" in node:
             if watch is None or type(watch) is ValueWatch:
@@ -407,32 +442,39 @@ class AttributeTracker:
             watch.load(node["in_place"], loader, path)
             return watch.value
         if watch is not None and type(watch.value) in SCALARS:
-            watch.dirty = True
+            watch.dirty = True  # save it from now on, even if it changes back
         return loader.load(node, path)
 
 
 def _find_flags(changes: dict[Any, ValueNode]) -> set[Any]:
+    """Return the attributes that training has set to True."""
     return {key for key, node in changes.items() if node.get("value") is True}
 
 
-def _find_guards(changes: dict[Any, ValueNode], now: dict[Any, Any]) -> dict[Any, Any]:
-    """Return the flags that could claim that a file or a tracker is set up when it is not, each
-    with that attribute.
+def _find_flags_to_withhold(
+    changes: dict[Any, ValueNode], fields: dict[Any, Any]
+) -> dict[Any, Any]:
+    """Return the flags that could claim that a file or a tracker is set up when it is not.
+
+    Each maps to the lost attribute, which the object's present ``fields`` lack.
     """
     flags = _find_flags(changes)
-    missing = [key for key, node in changes.items() if "lost" in node and now.get(key) is None]
-    # Release 0.2 saved no guards.
-    return {
-        flag: key for key in missing for flag in flags if flag in changes[key].get("guards", flags)
-    }
+    withheld: dict[Any, Any] = {}
+    for key, node in changes.items():
+        if "lost" in node and fields.get(key) is None:
+            setup_flags = node.get("guards", flags)  # release 0.2 saved no guards
+            withheld |= {flag: key for flag in flags if flag in setup_flags}
+    return withheld
 
 
-def _holders(name: str, owner: Any) -> Iterator[tuple[str, Any, frozenset[str]]]:
-    """Yield the owner or its modules with their names, and with the attributes that a library for
-    sharding puts there.
+def _list_holders(name: str, owner: Any) -> Iterator[tuple[str, Any, frozenset[str]]]:
+    """Yield (name, object, managed attributes) for the owner, or for each module of a model.
+
+    A library for sharding has put the managed attributes there. An object of a trainer's library
+    or of KeepStep yields nothing.
     """
     if is_module(owner):
-        # It imports torch.
+        # Import it late, because it imports torch.
         from keepstep.frameworks.pytorch.state.flat_params import iter_user_modules
 
         yield from iter_user_modules(name, owner)
@@ -441,6 +483,7 @@ def _holders(name: str, owner: Any) -> Iterator[tuple[str, Any, frozenset[str]]]
 
 
 def _held_values(path: str, parent: FieldsWatch) -> Iterator[tuple[str, Any]]:
+    """Yield (path, initial value) for each watched attribute, at any depth."""
     for key, watch in parent.watches.items():
         yield f"{path}.{key}", watch.value
         if isinstance(watch, FieldsWatch):
@@ -454,7 +497,7 @@ def _skipped_attributes(owner: Any) -> frozenset[str]:
     """
     if any(package_of(base) in KERAS for base in type(owner).__mro__):
         return _SET_BY_KERAS
-    # Lightning's loops set the last one.
+    # Lightning's loops set ``_last_val_time`` from outside.
     return find_library_attributes(TRAINERS, owner) - {"_hparams"} | {"_last_val_time"}
 
 
@@ -479,41 +522,37 @@ def _trainer_constants(owner: Any) -> frozenset[str]:
 
 
 def _constant_files(owner: FieldsWatch) -> Iterator[str]:
-    """Yield the names of model files in the attributes and in the code of an owner, as in
-    ``torch.save(state, "best.pt")``.
+    """Yield the names of model files in the attributes and in the code of an owner.
+
+    An example in code is ``torch.save(state, "best.pt")``.
     """
-    own = (
-        base
-        for base in type(owner.value).__mro__
-        if package_of(base) not in (*TRAINERS, *KERAS, "torch")
-    )
-    constants = (
-        value
-        for base in own
-        for each in vars(base).values()
-        if inspect.isfunction(each)
-        for value in each.__code__.co_consts
-    )
-    for value in (*owner.fields().values(), *constants):
+    values = list(owner.fields().values())
+    for base in type(owner.value).__mro__:
+        if package_of(base) not in (*TRAINERS, *KERAS, "torch"):
+            for method in filter(inspect.isfunction, vars(base).values()):
+                values += method.__code__.co_consts
+    for value in values:
         if isinstance(value, str | os.PathLike) and str(value).endswith(SUFFIXES):
             yield str(value)
 
 
 def _has_only_tools(value: Any) -> bool:
+    """Whether the value is a tool, or a container of tools. Losing those needs no warning."""
     if isinstance(value, dict | list | tuple):
         items = value.values() if isinstance(value, dict) else value
         return bool(items) and all(item is None or is_tool(item) for item in items)
     return is_tool(value)
 
 
-def _size(node: Any) -> int:
+def _count_array_values(node: Any) -> int:
     """Return the number of values in the arrays of a tree."""
     if isinstance(node, dict | list):
-        return sum(map(_size, node.values() if isinstance(node, dict) else node))
+        return sum(map(_count_array_values, node.values() if isinstance(node, dict) else node))
     return math.prod(getattr(node, "shape", (0,)))
 
 
 def _describe(value: Any) -> str:
+    """Return how a warning refers to a value."""
     if inspect.isfunction(value) and "<" in value.__qualname__:
         return f"the local function {value.__qualname__}"
     if isinstance(value, FUNCTIONS):

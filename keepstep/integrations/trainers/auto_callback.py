@@ -7,21 +7,21 @@ import threading
 from typing import Any
 from weakref import WeakSet
 
-# In the memory of a stage: a callback that KeepStep has added to Keras began it.
+# A key in the memory of a stage. It is true if a callback that KeepStep added to Keras began it.
 IS_AUTOMATIC = "is_automatic"
 _HOLDS_TRAINER = "holds_trainer"  # name of the attached state
-_added: WeakSet[Any] = WeakSet()
+_added_callbacks: WeakSet[Any] = WeakSet()
 
 
 def is_added_callback(callback: Any) -> bool:
     """Return whether KeepStep has added this callback, and not the script."""
-    return callback in _added
+    return callback in _added_callbacks
 
 
 def step_aside_in_thread() -> bool:
-    """Return whether this is not the main thread, and tell the job so.
+    """Return whether this is not the main thread. If so, report that the training is unprotected.
 
-    After a restart, another thread could get its state.
+    We take no snapshots there, because after a restart another thread could get the state.
     """
     from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
     from keepstep.rank.step_down import step_aside
@@ -43,10 +43,9 @@ def find_script_run() -> Any:
 
 
 def is_left_to_script(is_keras: bool = False) -> bool:
-    """Return whether the script makes KeepStep's calls itself around the training that is about to
-    begin.
+    """Return whether the script itself makes KeepStep's calls around the coming training.
 
-    Then add no callback.
+    Then add no callback. This may attach a note to the current stage.
     """
     run = find_script_run()
     if run is None:
@@ -54,21 +53,21 @@ def is_left_to_script(is_keras: bool = False) -> bool:
     stage = run._session.stage
     if stage.memory.get(IS_AUTOMATIC):
         return False
-    # Its fits join the current stage, and a script needs keepstep.start for its strategy alone.
+    # Keras's fits join the current stage. And keepstep.start alone proves nothing there, because a
+    # script needs it for its strategy.
     if is_keras:
         return bool(stage.restored or stage.stepped)
-    if not stage.restored:  # one of its callbacks may restore, or count steps
+    if not stage.restored:  # a callback of the script may still restore, or count steps
         return run._session.environment.framework not in ("transformers", "lightning")
-    # An earlier training with our callback.
-    if "data_position" in stage.parts and "trainer" in stage.parts:
+    is_from_our_callback = "data_position" in stage.parts and "trainer" in stage.parts
+    if is_from_our_callback:  # the stage is that of an earlier training
         return False
-    # A stage with steps may be a finished loop of the script. So a stage remembers that a trainer
-    # ran before its first step.
-    if (
-        _HOLDS_TRAINER in stage.attached
-        or stage.attach(_HOLDS_TRAINER, lambda: True)
-        or not stage.steps
-    ):
+    # The script's stage is meant for this trainer if it has no steps yet. Otherwise it may be a
+    # finished loop. But after a restart it has steps in both cases, so its snapshots get a note.
+    if _HOLDS_TRAINER in stage.attached:
+        return True
+    held_trainer_before_restart = stage.attach(_HOLDS_TRAINER, lambda: True)
+    if held_trainer_before_restart or not stage.steps:
         return True
     del stage.attached[_HOLDS_TRAINER]
     return False
@@ -81,14 +80,17 @@ def has_script_restored() -> bool:
 
 
 def ensure_one_callback(kind: type, callbacks: list[Any]) -> list[Any]:
-    """Return the callbacks with one of ``kind``.
+    """Return the callbacks, with a new one of the class ``kind`` unless the script has its own.
 
-    The script's own wins, also if it comes after an earlier training.
+    Drop the one that we have added for an earlier training.
     """
-    kept = [
-        callback for callback in callbacks if type(callback) is not kind or callback not in _added
+    result = [
+        callback
+        for callback in callbacks
+        if not (type(callback) is kind and is_added_callback(callback))
     ]
-    if not any(isinstance(callback, kind) for callback in kept):
-        kept.append(kind())
-        _added.add(kept[-1])
-    return kept
+    if not any(isinstance(callback, kind) for callback in result):
+        ours = kind()
+        result.append(ours)
+        _added_callbacks.add(ours)
+    return result

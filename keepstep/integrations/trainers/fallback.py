@@ -40,7 +40,7 @@ _ENDED = (
     "The snapshots of this training end at its step {step}. "
     "A failure repeats all later steps, unless it has its own checkpoints. {}"
 )
-_resumed_places: set[str] = set()  # in the script
+_resumed_places: set[str] = set()  # where in the script a training has resumed by itself
 
 
 @dataclass
@@ -59,14 +59,18 @@ class StepDownHandler:
     """
 
     def __init__(self, hyperparameters: HyperparameterHashes | None = None) -> None:
-        self.hyperparameters = given = hyperparameters or HyperparameterHashes()
-        must_match = given.must_match(read_environment().place.world_size)
-        self.key = next_training_key(given.hashes if must_match else "")
+        self.hyperparameters = hyperparameters or HyperparameterHashes()
+        must_match = self.hyperparameters.must_match(read_environment().place.world_size)
+        self.key = next_training_key(self.hyperparameters.hashes if must_match else "")
         warn_if_place_resumed()
         self.has_abandoned = False
         folder = find_records_folder()
-        self._file = folder and folder / blake2b(self.key.encode(), digest_size=8).hexdigest()
-        self._start = [os.environ.get(f"KEEPSTEP_{name}") for name in ("ATTEMPT", "GENERATION")]
+        self._record_file = (
+            folder and folder / blake2b(self.key.encode(), digest_size=8).hexdigest()
+        )
+        self._this_start = [
+            os.environ.get(f"KEEPSTEP_{name}") for name in ("ATTEMPT", "GENERATION")
+        ]
 
     @contextmanager
     def guard(self, session: RankSession, fall_back: Callable[[str, str], None]) -> Iterator[None]:
@@ -83,6 +87,7 @@ class StepDownHandler:
             fall_back(*self._abandon(session, error))
 
     def _abandon(self, session: RankSession, error: Exception) -> tuple[str, str]:
+        """End the snapshots because of ``error``, and record why. Return (reason, remedy)."""
         cause = (
             str(error).partition("\n")[0]
             if isinstance(error, StateError | PatchMismatch)
@@ -92,42 +97,41 @@ class StepDownHandler:
         remedy = _suggest_remedy(error)
         saved_steps = session.abandon_stage()
         self.has_abandoned = True
+        saved_stage = None
         if saved_steps:
             session.warn(
                 EventReason.SNAPSHOTS_DEGRADED,
                 self.key,
                 _ENDED.format(f"{reason}. {remedy}", step=saved_steps),
             )
-        self._record(
-            StepDownRecord(
-                reason, remedy, list(astuple(session.stages.caller.key)) if saved_steps else None
-            )
-        )
+            saved_stage = list(astuple(session.stages.caller.key))
+        self._record(StepDownRecord(reason, remedy, saved_stage))
         return reason, remedy
 
     def _record(self, abandonment: StepDownRecord) -> None:
-        if self._file:
-            draft = self._file.with_suffix(f".{os.environ.get('KEEPSTEP_RANK', 0)}")
+        if self._record_file:
+            draft = self._record_file.with_suffix(f".{os.environ.get('KEEPSTEP_RANK', 0)}")
             with suppress(OSError):  # a restart then tries snapshots again
                 draft.parent.mkdir(exist_ok=True)
-                text = json.dumps([self._start, asdict(abandonment)])
-                write_atomically(self._file, text.encode(), draft=draft)
+                text = json.dumps([self._this_start, asdict(abandonment)])
+                write_atomically(self._record_file, text.encode(), draft=draft)
 
     def recall(self) -> StepDownRecord | None:
-        """Return what this training has recorded before the restart.
+        """Return what this training has recorded before the restart, or None.
 
-        Ranks on other nodes may not find it.
+        Ranks on other nodes may not find the record.
         """
         with suppress(OSError, ValueError, TypeError):
-            if self._file:
-                start, fields = json.loads(self._file.read_text())
-                return None if start == self._start else StepDownRecord(**fields)
+            if self._record_file:
+                start, fields = json.loads(self._record_file.read_text())
+                return None if start == self._this_start else StepDownRecord(**fields)
         return None
 
     def repeat(self, earlier: StepDownRecord, has_checkpoint: bool) -> bool:
-        """Return whether the training stays without snapshots.
+        """Repeat an ``earlier`` step-down, unless the last snapshot is all that the training has.
 
-        If so, no later stage gets its saved state.
+        Return whether it stays without snapshots. If so, no later stage gets its saved state.
+        ``has_checkpoint`` says that the trainer can resume from a checkpoint of its own.
         """
         if earlier.saved_stage:
             if not has_checkpoint:

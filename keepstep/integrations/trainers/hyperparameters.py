@@ -9,16 +9,25 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from inspect import signature
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.integrations.trainers.auto_callback import find_script_run
 from keepstep.protocol.rank_config import read_environment
 from keepstep.state.stage_hyperparameters import HyperparameterHashes
 
-_DEPTH = 4  # of nested settings
+if TYPE_CHECKING:
+    import keras
+    import lightning.pytorch
+    import torch
+    import transformers
+
+_MAX_DEPTH = 4  # of nested settings
 
 
-def describe_transformers(trainer: Any, has_callback: bool) -> HyperparameterHashes:
+def describe_transformers(
+    trainer: transformers.Trainer, has_callback: bool
+) -> HyperparameterHashes:
+    """Hash the trainer's model and settings. ``has_callback``: the script has added ours."""
     args = trainer.args
     return _describe_module(trainer.model, has_callback).add(
         optimizer=lambda: (
@@ -33,23 +42,28 @@ def describe_transformers(trainer: Any, has_callback: bool) -> HyperparameterHas
     )
 
 
-def describe_lightning(module: Any, has_callback: bool) -> HyperparameterHashes:
+def describe_lightning(
+    module: lightning.pytorch.LightningModule, has_callback: bool
+) -> HyperparameterHashes:
+    """Hash the module and its ``hparams``. ``has_callback``: the script has added ours."""
     return _describe_module(module, has_callback).add(hparams=lambda: _pick_floats(module.hparams))
 
 
-def add_lightning_setup(known: HyperparameterHashes, trainer: Any) -> HyperparameterHashes:
+def add_lightning_setup(
+    hashes: HyperparameterHashes, trainer: lightning.pytorch.Trainer
+) -> HyperparameterHashes:
     """Add what Lightning creates only inside ``fit``."""
-    return known.add(
+    return hashes.add(
         shapes_after_setup=lambda: _list_shapes(trainer.lightning_module),
         optimizer=lambda: [
-            (type(each).__name__, list(map(_pick_floats, each.param_groups)))
-            for each in trainer.optimizers
+            (type(optimizer).__name__, list(map(_pick_floats, optimizer.param_groups)))
+            for optimizer in trainer.optimizers
         ],
         batch_size=lambda: (trainer.train_dataloader.batch_size, trainer.accumulate_grad_batches),
     )
 
 
-def describe_keras(model: Any, batch_size: int | None) -> HyperparameterHashes:
+def describe_keras(model: keras.Model, batch_size: int | None) -> HyperparameterHashes:
     return HyperparameterHashes(is_automatic=find_script_run() is None).add(
         layers=lambda: list(_describe_keras_layers(model)),
         shapes=lambda: (
@@ -61,46 +75,45 @@ def describe_keras(model: Any, batch_size: int | None) -> HyperparameterHashes:
     )
 
 
-def _describe_keras_optimizer(optimizer: Any) -> object:
+def _describe_keras_optimizer(optimizer: keras.Optimizer) -> object:
+    """Return its class and its settings, or None if it has already made steps."""
     # The script has loaded or trained it, and a callback may have changed its rate since.
     if optimizer.iterations.numpy():
         return None
     return type(optimizer).__name__, _pick_floats(optimizer.get_config())
 
 
-def _describe_module(model: Any, has_callback: bool) -> HyperparameterHashes:
+def _describe_module(model: torch.nn.Module, has_callback: bool) -> HyperparameterHashes:
+    """Hash the layers and shapes of a model, and note whether the user has asked for snapshots."""
     is_asked = (
         has_callback
         or find_script_run() is not None
         or read_environment().framework in ("transformers", "lightning")
     )
     return HyperparameterHashes(is_automatic=not is_asked).add(
-        # A script may build them from a set.
+        # Sort them, because a script may build them from a set.
         layers=lambda: sorted(map(_describe_layer, model.modules())),
         shapes=lambda: _list_shapes(model),
     )
 
 
-def _list_shapes(model: Any) -> list[tuple[int, ...]]:
+def _list_shapes(model: torch.nn.Module) -> list[tuple[int, ...]]:
     return sorted(tuple(parameter.shape) for parameter in model.parameters())
 
 
-def _describe_keras_layers(layer: Any) -> Iterator[object]:
-    # An unbuilt layer has no shapes.
+def _describe_keras_layers(layer: keras.Layer) -> Iterator[object]:
+    # An unbuilt layer has no shapes, so take the sizes from its arguments.
     sizes = [vars(layer).get(name) for name in ("units", "filters", "output_dim")]
     yield _describe_layer(layer), [size for size in sizes if isinstance(size, int)]
     for inner in getattr(layer, "layers", ()):
         yield from _describe_keras_layers(inner)
 
 
-def _describe_layer(layer: Any) -> tuple[str, list[str]]:
-    """Return its class, and the arguments that it keeps as attributes, such as a rate of
-    dropout.
-    """
-    kind: type = type(layer)
-    return kind.__name__, _pick_floats(
-        {name: vars(layer).get(name) for name in _list_arguments(kind)}, depth=1
-    )
+def _describe_layer(layer: torch.nn.Module | keras.Layer) -> tuple[str, list[str]]:
+    """Return its class, and the float arguments that it keeps, such as a dropout rate."""
+    cls: type = type(layer)
+    arguments = {name: vars(layer).get(name) for name in _list_arguments(cls)}
+    return cls.__name__, _pick_floats(arguments, depth=1)
 
 
 @lru_cache
@@ -108,11 +121,12 @@ def _list_arguments(kind: Any) -> list[str]:
     return list(signature(kind.__init__).parameters)
 
 
-def _pick_floats(settings: Mapping[Any, Any], depth: int = _DEPTH) -> list[str]:
-    found = []
+def _pick_floats(settings: Mapping[Any, Any], depth: int = _MAX_DEPTH) -> list[str]:
+    """Return "name=value" for each float in up to ``depth`` levels of settings, sorted."""
+    floats = []
     for name, value in settings.items():
         if isinstance(name, str) and isinstance(value, float):
-            found.append(f"{name}={value:.5g}")  # other hardware may compute other last digits
+            floats.append(f"{name}={value:.5g}")  # other hardware may compute other last digits
         elif isinstance(value, Mapping) and depth > 1:
-            found += _pick_floats(value, depth - 1)
-    return sorted(found)
+            floats += _pick_floats(value, depth - 1)
+    return sorted(floats)

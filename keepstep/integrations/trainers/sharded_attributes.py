@@ -36,20 +36,18 @@ from keepstep.state.tree import StateError
 SHARDS = "shards()"  # key beside the modules
 
 
-def watch_sharded(model: Any, watcher: WatchFactory, depth: int) -> ValueWatch:
+def watch_sharded(model: torch.nn.Module, watcher: WatchFactory, depth: int) -> ValueWatch:
     """Return the watch for a sharded model.
 
     An engine that trains cannot be saved in this way, because its optimizer has the real
     weights.
     """
-    if watcher.known.reference(unwrap_module(model)):
+    if watcher.known.reference(unwrap_module(model)):  # it is saved under another name
         return ValueWatch(model)
     try:
-        return (
-            OpaqueWatch(model)
-            if is_engine(model) and model.basic_optimizer is not None
-            else _ShardedModelWatch(model, watcher, depth)
-        )
+        if is_engine(model) and model.basic_optimizer is not None:
+            return OpaqueWatch(model)
+        return _ShardedModelWatch(model, watcher, depth)
     except StateError:
         return OpaqueWatch(model)
 
@@ -57,7 +55,7 @@ def watch_sharded(model: Any, watcher: WatchFactory, depth: int) -> ValueWatch:
 class _ShardedModelWatch(FieldsWatch):
     """Watches a sharded model. Its fields are its shards, and all of its modules by name."""
 
-    def __init__(self, value: Any, watcher: WatchFactory, depth: int) -> None:
+    def __init__(self, value: torch.nn.Module, watcher: WatchFactory, depth: int) -> None:
         ValueWatch.__init__(self, value)
         self.watches = {SHARDS: _ShardsWatch(unwrap_module(value))}
         modules = list(iter_user_modules("module", unwrap_module(value)))
@@ -77,30 +75,34 @@ class _ShardedModelWatch(FieldsWatch):
 class _ShardsWatch(ValueWatch):
     """This rank's pieces of the weights. All are saved once a sample of any has changed."""
 
-    def __init__(self, value: Any) -> None:
+    def __init__(self, value: torch.nn.Module) -> None:
         super().__init__(value)
         reshard_at_each_step(value)
         self._flat = FlatModule(value) if any(map(is_flattened, value.parameters())) else None
-        self._initial = [sample.clone() for sample in self._samples()]
+        self._initial_samples = [sample.clone() for sample in self._samples()]
         if isinstance(value, FullyShardedDataParallel):
-            value.register_forward_pre_hook(self._renew)
+            value.register_forward_pre_hook(self._drop_gathered_weights)
 
-    def _renew(self, *_: Any) -> None:
-        """FSDP would keep using its gathered copy of the outermost weights after they have changed,
-        but only until a restart.
+    def _drop_gathered_weights(self, *_: Any) -> None:
+        """Make FSDP gather the outermost weights again before a forward pass without gradients.
+
+        It would keep using its old copy after they have changed, but only until a restart. So a
+        restart would change the results.
         """
         if self._flat and not torch.is_grad_enabled():
             self._flat.drop_gathered()
 
     def _pieces(self) -> dict[str, torch.Tensor]:
+        """Return this rank's shard of each weight and buffer, by name. They share their memory."""
         state = self._flat.contents() if self._flat else module_state(self.value)
-        found = {
-            key: each.local if type(each) is FlatShard else getattr(each, "_local_tensor", each)
-            for key, each in state.items()
+        shards = {
+            key: value.local if type(value) is FlatShard else getattr(value, "_local_tensor", value)
+            for key, value in state.items()
         }
-        return {key: each.detach() for key, each in found.items() if torch.is_tensor(each)}
+        return {key: value.detach() for key, value in shards.items() if torch.is_tensor(value)}
 
     def _samples(self) -> list[torch.Tensor]:
+        """Return a few values of each piece that is a plain, dense tensor."""
         plain = (
             piece
             for piece in self._pieces().values()
@@ -109,12 +111,12 @@ class _ShardsWatch(ValueWatch):
         return [piece[make_sample_index(piece.shape, SAMPLED_IN_TENSOR)] for piece in plain]
 
     def changed(self) -> bool:
-        # FSDP casts buffers.
+        # FSDP casts buffers, so compare in the present type.
         pairs = (
             (now, before.to(now))
-            for now, before in zip(self._samples(), self._initial, strict=True)
+            for now, before in zip(self._samples(), self._initial_samples, strict=True)
         )
-        # NaN.
+        # ``equal`` is fast, but only ``trees_equal`` takes NaN as equal to itself.
         return not all(
             now.equal(before) or trees_equal(now.cpu(), before.cpu()) for now, before in pairs
         )

@@ -15,7 +15,7 @@ from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.stages.caller import find_caller
 from keepstep.state.tree import StateError
 
-_trainings: Counter[str] = Counter()  # by their place in the script
+_training_counts: Counter[str] = Counter()  # by their place in the script
 
 
 def next_training_key(hyperparameters: str) -> str:
@@ -27,8 +27,8 @@ def next_training_key(hyperparameters: str) -> str:
     place = (
         f"{key.job}/{key.command}/{key.place}/{key.loops}/{hyperparameters if key.place else ''}"
     )
-    _trainings[place] += 1
-    return f"{place}/{_trainings[place]}"
+    _training_counts[place] += 1
+    return f"{place}/{_training_counts[place]}"
 
 
 def is_in_job() -> bool:
@@ -36,7 +36,7 @@ def is_in_job() -> bool:
 
 
 def remove_patches(trainer: Any) -> None:
-    """Undo its ``TrainerPatches``. They cannot be pickled or copied."""
+    """Undo the trainer's ``TrainerPatches``. With them, it cannot be pickled or copied."""
     patches = vars(trainer).pop("keepstep_patches", None)
     if patches:
         patches.close()

@@ -31,7 +31,7 @@ from keepstep.run import current_or_start
 from keepstep.state.stage_hyperparameters import HyperparameterHashes
 from keepstep.state.tree import StateError
 
-# So that they fit on the status page.
+# Limits for the scores of a validation, so that they fit on the status page.
 MAX_SCORES = 20
 MAX_NAME_BYTES = 64
 _WRONGLY_SKIPPED = (
@@ -39,7 +39,7 @@ _WRONGLY_SKIPPED = (
     "but the saved state belongs to another one. "
     "Give each training a name with the variable KEEPSTEP_STAGE"
 )
-_skipped: list[object] = []  # the checkpoint that the next restore must replace
+_skipped_checkpoint: list[object] = []  # the checkpoint that the next restore must replace
 
 
 def expect_training(hyperparameters: HyperparameterHashes) -> None:
@@ -58,34 +58,39 @@ def has_saved_state(hyperparameters: HyperparameterHashes) -> bool:
 
 
 def replaces_checkpoint(checkpoint: object, hyperparameters: HyperparameterHashes) -> bool:
-    """Return ``has_saved_state``. If so, the trainer must skip its own checkpoint."""
-    _skipped[:] = [checkpoint] if has_saved_state(hyperparameters) else []
-    if _skipped and read_environment().place.rank == 0:
+    """Return whether our saved state replaces ``checkpoint``. If so, the trainer must skip it.
+
+    Remember the checkpoint, so that ``TrainerStage.restore`` can check that it got a state.
+    """
+    is_replaced = has_saved_state(hyperparameters)
+    _skipped_checkpoint[:] = [checkpoint] if is_replaced else []
+    if is_replaced and read_environment().place.rank == 0:
         print(
             "keepstep: Training resumes from KeepStep's state, "
             f"so the trainer skips its checkpoint in {checkpoint}",
             flush=True,
         )
-    return bool(_skipped)
+    return is_replaced
 
 
 def check_support(world_size: int, remedy: str, unsupported: Mapping[str, Any]) -> None:
-    """Claim the rank.
+    """Claim the rank for a trainer's snapshots, or raise Unsupported.
 
-    Raise Unsupported if that fails, if ``world_size`` is not the job's, or if a value in
-    ``unsupported`` is true.
+    The trainer's ``world_size`` must be the job's, and ``remedy`` tells the user how to get that.
+    ``unsupported`` maps each feature that we cannot resume to whether the trainer uses it.
     """
     check_torch()
-    other = find_other_launcher(read_environment())
-    if other:
-        raise Unsupported(other.reason, other.remedy)
+    other_launcher = find_other_launcher(read_environment())
+    if other_launcher:
+        raise Unsupported(other_launcher.reason, other_launcher.remedy)
     ranks = read_environment().place.world_size
     if world_size != ranks:
         raise Unsupported(f"The job has {ranks} ranks, but the trainer uses {world_size}", remedy)
-    used = [name for name, value in unsupported.items() if value]
-    if used:
+    used_features = [name for name, value in unsupported.items() if value]
+    if used_features:
         raise Unsupported(
-            f"KeepStep cannot resume {used[0]} from a snapshot", f"Train without {used[0]}"
+            f"KeepStep cannot resume {used_features[0]} from a snapshot",
+            f"Train without {used_features[0]}",
         )
     if not claim_for_trainer(read_environment()):
         raise Unsupported(RIVAL.reason, RIVAL.remedy)
@@ -131,7 +136,9 @@ class TrainerStage:
         """
         self._step_down = step_down
         check_support(world_size, remedy, unsupported)
-        self.run = run = current_or_start("pytorch")
+        run = current_or_start("pytorch")
+        self.run = run
+        # The script has called run.restore and made no step since, so it means this training.
         if (
             run._session.stage.restored
             and not run.steps
@@ -143,13 +150,14 @@ class TrainerStage:
             )
         run._session.end_stage()
         self.data = DataPosition(run)
-        self.losses: list[Any] = []
+        self.losses: list[torch.Tensor] = []
         self._scores: dict[str, float] = {}  # from the validation after this update
         self.updated = False
+        # The model's DDP wrapper, or a stand-in for it.
         self._ddp: Any = SimpleNamespace(require_forward_param_sync=True)
         self._syncs_buffers = True
         self.attributes: AttributeTracker | None = None
-        # And the attributes that it changed.
+        # The tracker of the validation before training, and the attributes that it changed.
         self._first_validation: tuple[AttributeTracker, Any] | None = None
 
     def owners(self) -> list[Any]:
@@ -161,6 +169,7 @@ class TrainerStage:
         raise NotImplementedError
 
     def _guard(self) -> AbstractContextManager[None]:
+        """Return a context that falls back if we cannot save the state, if that is allowed."""
         return (
             self._step_down.guard(self.run._session, self.fall_back)
             if self._step_down
@@ -168,12 +177,13 @@ class TrainerStage:
         )
 
     def validate_first(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        """Call the validation that precedes training, except after a restart: a callback would take
-        the untrained model for the best.
+        """Call ``method``, the validation before training, and note the attributes that it changes.
+
+        Skip it after a restart, because a callback would take the untrained model for the best.
         """
         if self.run._session.stage.steps:
             return None
-        attributes = AttributeTracker(name_by_class(self.owners()), {}, lambda *_: None)
+        attributes = AttributeTracker(name_by_class(self.owners()), parts={}, warn=lambda *_: None)
         result = method(*args, **options)
         self._first_validation = attributes, attributes.state_dict()
         return result
@@ -200,28 +210,30 @@ class TrainerStage:
                 "KeepStep: the callback cannot resume with another number of ranks. "
                 "Remove `elastic`, and keep that number"
             )
-        parts = {name: part for name, part in parts.items() if part is not None} | {
-            "plain_attributes": self.attributes
-        }
+        parts = {name: part for name, part in parts.items() if part is not None}
+        parts["plain_attributes"] = self.attributes
         with self._guard():
             self.run.restore(
                 trainer=SimpleNamespace(state_dict=save, load_state_dict=load),
                 data_position=self.data,
                 **parts,
             )
-        if _skipped and (checkpoint := _skipped.pop()) and not self.run.steps:
-            raise StateError(_WRONGLY_SKIPPED.format(checkpoint))
-        if not self.run._session.stage.restored:
+        skipped = _skipped_checkpoint.pop() if _skipped_checkpoint else None
+        if skipped and not self.run.steps:
+            raise StateError(_WRONGLY_SKIPPED.format(skipped))
+        stage = self.run._session.stage
+        if not stage.restored:  # the guard has fallen back
             return
-        self.run._session.stage.saves_attributes_of(self.owners())
-        of_callback = [
+        stage.saves_attributes_of(self.owners())
+        bookkeeping_parts = [
             name for name, part in parts.items() if isinstance(part, AttributeTracker | ModuleModes)
         ]
-        self.run._session.stage.unsampled_parts = {"trainer", "data_position", *of_callback}
+        stage.unsampled_parts = {"trainer", "data_position", *bookkeeping_parts}
         self._ddp = find_ddp_modules(parts).get("model", self._ddp)
-        saved = self.run._session.stage.attach("syncs_buffers", lambda: self._syncs_buffers)
-        if saved is not None:
-            self._ddp.require_forward_param_sync = self._syncs_buffers = saved
+        synced_buffers = stage.attach("syncs_buffers", lambda: self._syncs_buffers)
+        if synced_buffers is not None:
+            self._ddp.require_forward_param_sync = synced_buffers
+            self._syncs_buffers = synced_buffers
 
     def finish_step(self) -> None:
         """Count the last update, if there is one. Raise SystemExit if the job is being stopped."""
@@ -231,12 +243,12 @@ class TrainerStage:
         # the snapshot.
         self._syncs_buffers = self._ddp.require_forward_param_sync
         self._ddp.require_forward_param_sync = True
-        scores = dict(islice(self._scores.items(), MAX_SCORES))
+        metrics: dict[str, Any] = dict(islice(self._scores.items(), MAX_SCORES))
         self._scores = {}
         with self._guard():
-            self.run.step(
-                **scores | ({"loss": sum(self.losses) / len(self.losses)} if self.losses else {})
-            )
+            if self.losses:
+                metrics["loss"] = sum(self.losses) / len(self.losses)
+            self.run.step(**metrics)
         if self.run.should_stop:
             self.run._session.save_last_step()
             raise SystemExit(0)  # the rest of the script would test or publish a half-trained model
@@ -260,6 +272,7 @@ class TrainerStage:
         return result
 
     def _is_metric(self, name: str, value: Any) -> bool:
+        """Whether ``run.step`` can take this score. It would take the name of a part for state."""
         is_number = isinstance(value, Real) or (torch.is_tensor(value) and value.numel() == 1)
         return (
             is_number
@@ -276,4 +289,5 @@ class TrainerStage:
             return method(*args, **options)
 
     def warn(self, lost: str, remedy: str) -> None:
+        """Warn that a restart loses the state that ``lost`` describes."""
         warn_state_lost(self.run, lost, remedy)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 from transformers import TrainerCallback
@@ -44,7 +44,11 @@ from keepstep.state.model_files import (
 from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.tree import StateError
 
-_STATE = (
+if TYPE_CHECKING:
+    from torch.utils.data import DataLoader
+    from transformers import Trainer, TrainerState
+
+_STATE_FIELDS = (
     "epoch",
     "global_step",
     "num_input_tokens_seen",
@@ -53,7 +57,7 @@ _STATE = (
     "best_global_step",
     "best_model_checkpoint",
 )
-# Of the Trainer, for its logs.
+# The attributes from which the Trainer computes its logs.
 _TOTALS = ("_total_loss_scalar", "_globalstep_last_logged", FIRST_STEP, "current_flos")
 _DEEPSPEED_ON_CPUS = (
     "Set resources.gpus_per_node, or drop DeepSpeed. "
@@ -79,15 +83,19 @@ class PartsCallback(TrainerCallback):  # type: ignore[misc]
 
 
 def prepare_snapshots(
-    trainer: Any, checkpoint: Any, fallback: TrainerCheckpointFallback, call: ExitStack
-) -> Any:
+    trainer: Trainer,
+    checkpoint: str | bool | None,
+    fallback: TrainerCheckpointFallback,
+    call: ExitStack,
+) -> str | bool | None:
     """Prepare a call of ``Trainer.train``, or give ``fallback`` the obstacle.
 
-    Return the checkpoint that the Trainer should load.
+    ``checkpoint`` is the script's ``resume_from_checkpoint``. Return the value to use instead.
+    ``call`` is closed when ``train`` returns.
     """
     patches = TrainerPatches(trainer)
     try:
-        if _own_callback(trainer) is None and is_left_to_script():
+        if _find_script_callback(trainer) is None and is_left_to_script():
             raise Unsupported(*_WITHOUT_RESTORE)
         _check_trainer(trainer)
         fallback.refuse_if_abandoned()
@@ -96,10 +104,11 @@ def prepare_snapshots(
         return fallback.choose(checkpoint)
     loop = TrainerLoop(trainer, patches, call)
 
-    def begin_training(notify: Any, /, *args: Any, **options: Any) -> Any:
+    def begin_training(notify: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         loop.note_start()
         control = notify(*args, **options)
-        if _own_callback(trainer) is None and has_script_restored():  # in one of those hooks
+        if _find_script_callback(trainer) is None and has_script_restored():
+            # One of the hooks above has called run.restore.
             return control
         try:
             _check_trainer(trainer, trainer=trainer)
@@ -112,27 +121,25 @@ def prepare_snapshots(
     if not has_saved_state(fallback.step_down.hyperparameters):
         return fallback.choose(checkpoint)
     output_dir = trainer.args.output_dir
-    is_own = checkpoint is True or (
+    # True stands for the newest checkpoint in the output folder.
+    is_in_output_dir = checkpoint is True or (
         checkpoint and Path(checkpoint).resolve().is_relative_to(Path(output_dir).resolve())
     )
-    if is_own and replaces_checkpoint(output_dir, fallback.step_down.hyperparameters):
+    if is_in_output_dir and replaces_checkpoint(output_dir, fallback.step_down.hyperparameters):
         return None
     loop.start_at_zero()
     return checkpoint
 
 
-def _own_callback(trainer: Any) -> PartsCallback | None:
-    return next(
-        (
-            callback
-            for callback in trainer.callback_handler.callbacks
-            if isinstance(callback, PartsCallback)
-        ),
-        None,
-    )
+def _find_script_callback(trainer: Trainer) -> PartsCallback | None:
+    """Return the KeepStep callback that the script has given to the trainer, if any."""
+    for callback in trainer.callback_handler.callbacks:
+        if isinstance(callback, PartsCallback):
+            return callback
+    return None
 
 
-def _check_trainer(trainer: Any, /, **owners: Any) -> None:
+def _check_trainer(trainer: Trainer, /, **owners: Any) -> None:
     """Raise Unsupported if we should take no snapshots of this trainer.
 
     ``owners``: further objects for ``LOOP.check``.
@@ -152,10 +159,9 @@ def _check_trainer(trainer: Any, /, **owners: Any) -> None:
         ),
         "several GPUs in one process": args.n_gpu > 1,
         "past_index": getattr(args, "past_index", -1) >= 0,
-    } | {
-        name: getattr(args, name, False)
-        for name in ("auto_find_batch_size", "ignore_data_skip", "enable_jit_checkpoint")
     }
+    for name in ("auto_find_batch_size", "ignore_data_skip", "enable_jit_checkpoint"):
+        unsupported[name] = getattr(args, name, False)
     wants_deepspeed = args.deepspeed or trainer.is_deepspeed_enabled
     remedy = (
         _DEEPSPEED_ON_CPUS
@@ -167,7 +173,8 @@ def _check_trainer(trainer: Any, /, **owners: Any) -> None:
         raise Unsupported("accelerate has turned DeepSpeed off", remedy)
 
 
-def _show_progress(notify: Any, /, *args: Any, **options: Any) -> Any:
+def _show_progress(notify: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    """Wrap an event of the callbacks, so that it counts as a sign of progress."""
     PROGRESS.show()
     return notify(*args, **options)
 
@@ -177,7 +184,7 @@ class _TransformersStage(TrainerStage):
 
     def __init__(
         self,
-        trainer: Any,
+        trainer: Trainer,
         loop: TrainerLoop,
         fallback: TrainerCheckpointFallback,
         patches: TrainerPatches,
@@ -186,19 +193,21 @@ class _TransformersStage(TrainerStage):
         self.trainer = trainer
         self._loop = loop
         self._fallback = fallback
-        self._call = call
-        callback = _own_callback(trainer)
+        self._until_train_returns = call
+        callback = _find_script_callback(trainer)
         self._parts = callback.parts if callback else {}
-        super().__init__(
-            trainer.args.world_size, "", {}, None if self._parts else fallback.step_down
-        )
+        step_down = None if self._parts else fallback.step_down
+        # ``_check_trainer`` has already refused what we cannot resume.
+        super().__init__(trainer.args.world_size, remedy="", unsupported={}, step_down=step_down)
         expect_training(fallback.step_down.hyperparameters)
         self._resumed = False
         self._lost_best: str | None = None  # the best checkpoint, if it was missing at the restart
-        self._shares_folder = False  # with a later training, which began before the restart
-        self._history: tuple[int, str] = (0, "")  # number of log entries, and their lines of JSON
-        self._loss = torch.zeros(())  # the loop's sum since its last log entry
-        self._owes_loss = False  # that sum is restored, and the loop does not have it yet
+        # Whether a later training, which began before the restart, uses the same output folder.
+        self._shares_folder = False
+        self._history_text = ""  # one line of JSON for each log entry
+        self._history_length = 0  # the number of entries in it
+        self._loss_sum = torch.zeros(())  # the loop's sum since its last log entry
+        self._has_pending_loss = False  # that sum is restored, and the loop does not have it yet
         self._validates_first = trainer.args.eval_on_start and not self.run._session.stage.steps
         self._until_first_epoch = call.enter_context(
             LOOP.replace(trainer.args, eval_on_start=self._validates_first)
@@ -226,40 +235,46 @@ class _TransformersStage(TrainerStage):
             *self.trainer.callback_handler.callbacks,
         ]
 
-    def _found(self) -> dict[str, Any]:
+    def _find_parts(self) -> dict[str, Any]:
         trainer = self.trainer
         return {
             "model": trainer.model_wrapped,
-            # Inside accelerate's wrapper.
+            # Take the optimizer out of accelerate's wrapper.
             "optimizer": getattr(trainer.optimizer, "optimizer", trainer.optimizer),
             "scheduler": trainer.lr_scheduler,
             "scaler": trainer.accelerator.scaler,
         }
 
-    def _evaluate(self, evaluate: Any, /, *args: Any, **options: Any) -> Any:
+    def _evaluate(self, evaluate: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        """Wrap ``Trainer.evaluate``. With ``eval_on_start``, the first call precedes training."""
         if not self._validates_first:
             return self.validate(evaluate, *args, **options)
         self._validates_first = False
         return self.validate_first(self.validate, evaluate, *args, **options)
 
-    def _track_from_first_epoch(self, begin: Any, /, *args: Any, **options: Any) -> Any:
+    def _track_from_first_epoch(
+        self, begin: Callable[..., Any], /, *args: Any, **options: Any
+    ) -> Any:
+        """Wrap ``on_epoch_begin``: at the first epoch, begin to track the owners' attributes."""
         if self.attributes is None:
             self._until_first_epoch.close()
-            self.track_attributes(self._found() | self._parts)
+            self.track_attributes(self._find_parts() | self._parts)
         return begin(*args, **options)
 
     def begin(self) -> None:
+        """Restore the state and the loop's position. The first batch comes next."""
         trainer = self.trainer
         self._fallback.obstacle = None
         self.data.taken = self._loop.position.batches
-        self._call.enter_context(isolate_worker_seeds())
-        self.restore(self._save, self._load, **self._found(), **self._parts)
-        # Release 0.2 saved only that count.
+        self._until_train_returns.enter_context(isolate_worker_seeds())
+        self.restore(self._save_progress, self._load_progress, **self._find_parts(), **self._parts)
+        # Release 0.2 saved the count of batches only in the data's position.
         self._loop.position.batches = self._loop.position.batches or self.data.taken
-        if not self._resumed and self.run.job_steps and trainer.args.load_best_model_at_end:
+        follows_other_training = not self._resumed and self.run.job_steps
+        if follows_other_training and trainer.args.load_best_model_at_end:
             self.in_phase("save", _set_aside_best, trainer.args.output_dir)
 
-    def batches(self, loader: Any) -> Iterator[Any]:
+    def batches(self, loader: DataLoader[Any]) -> Iterator[Any]:
         return self.data.batches(loader, [loader], self._loop.position.epoch)
 
     def fall_back(self, reason: str, remedy: str) -> None:
@@ -267,45 +282,54 @@ class _TransformersStage(TrainerStage):
         self._fallback.obstacle = reason, remedy
         self._fallback.take_over()
 
-    def _train_batch(self, train: Any, /, *args: Any, **options: Any) -> Any:
+    def _train_batch(
+        self, train: Callable[..., torch.Tensor], /, *args: Any, **options: Any
+    ) -> torch.Tensor:
+        """Wrap ``training_step``: note the loss, and whether an update follows this batch."""
         trainer = self.trainer
         loss = train(*args, **options)
         if self._loop.listener is None:
             return loss
+        # The Trainer has divided the loss by the length of the accumulation window.
         divisor = getattr(
             trainer, "current_gradient_accumulation_steps", trainer.args.gradient_accumulation_steps
         )
         self.losses.append(loss.detach() * divisor)
         self.updated = trainer.accelerator.sync_gradients
-        return self._with_owed_loss(loss) if self._owes_loss else loss
+        return self._add_pending_loss(loss) if self._has_pending_loss else loss
 
-    def _with_owed_loss(self, loss: Any) -> Any:
-        """Add the restored sum to the first loss, because the loop may keep its sum in a local
-        variable.
+    def _add_pending_loss(self, loss: torch.Tensor) -> torch.Tensor:
+        """Return the first loss after a restart, plus the restored sum since the last log entry.
+
+        We cannot set the loop's sum, because it may be in a local variable.
         """
         trainer = self.trainer
-        self._owes_loss = False
-        # The loop would count the average instead.
+        self._has_pending_loss = False
+        # In place of such a loss, the loop would add the average since its last log entry.
         if trainer.args.logging_nan_inf_filter and not loss.isfinite():
-            loss = self._loss / (1 + trainer.state.global_step - trainer._globalstep_last_logged)
-        return self._loss + loss
+            loss = self._loss_sum / (
+                1 + trainer.state.global_step - trainer._globalstep_last_logged
+            )
+        return self._loss_sum + loss
 
-    def _log_save_evaluate(self, method: Any, tr_loss: Any, *args: Any, **options: Any) -> Any:
-        """The loop calls this last in each step, and once more at the end of each epoch."""
+    def _log_save_evaluate(
+        self, method: Callable[..., Any], tr_loss: torch.Tensor, *args: Any, **options: Any
+    ) -> Any:
+        """Wrap ``_maybe_log_save_evaluate``: follow the loop's sum of losses, and end epochs.
+
+        The loop calls it last in each step, and once more at the end of each epoch.
+        """
         loop = self._loop
         control = self.trainer.control
         if loop.listener is None:
             return method(tr_loss, *args, **options)
-        if self._owes_loss:
-            tr_loss += self._loss
-        self._loss = tr_loss
-        self._owes_loss = False
+        if self._has_pending_loss:
+            tr_loss += self._loss_sum  # in place, so that the loop has it too
+        self._loss_sum = tr_loss
+        self._has_pending_loss = False
         if not loop.is_catching_up:
-            with (
-                self.run.phase("save")
-                if control.should_save or control.should_evaluate
-                else nullcontext()
-            ):
+            may_take_long = control.should_save or control.should_evaluate
+            with self.run.phase("save") if may_take_long else nullcontext():
                 method(tr_loss, *args, **options)
         if loop.has_epoch_ended:
             self._end_epoch()
@@ -318,6 +342,7 @@ class _TransformersStage(TrainerStage):
             self.data.taken = 0
         loop.next_epoch()
         self.finish_step()
+        # The loop has no listener if that step has fallen back.
         if loop.listener and (
             trainer.control.should_training_stop
             or loop.position.epoch >= trainer.state.num_train_epochs
@@ -328,11 +353,13 @@ class _TransformersStage(TrainerStage):
         self.run._session.save_last_step()  # before the trainer loads its best model
         self._check_best()
         self.trainer.control.should_training_stop = True
-        self._call.enter_context(self.run.phase("save"))
+        self._until_train_returns.enter_context(self.run.phase("save"))
         if self._shares_folder:  # the trainer would delete the checkpoints of the later training
-            self._call.enter_context(LOOP.replace(self.trainer.args, save_total_limit=None))
+            self._until_train_returns.enter_context(
+                LOOP.replace(self.trainer.args, save_total_limit=None)
+            )
 
-    def _callbacks(self) -> dict[str, Any]:
+    def _stateful_callbacks(self) -> dict[str, Any]:
         stateful = [
             callback
             for callback in self.trainer.callback_handler.callbacks
@@ -340,44 +367,48 @@ class _TransformersStage(TrainerStage):
         ]
         return {f"{type(callback).__name__}{i}": callback for i, callback in enumerate(stateful)}
 
-    def _save(self) -> dict[str, Any]:
+    def _save_progress(self) -> dict[str, Any]:
+        """Return the state of the Trainer's loop and callbacks, for a snapshot."""
         trainer = self.trainer
         state = self.trainer.state
-        (count, text) = self._history
-        added = "".join(
-            f"{json.dumps(entry, default=str)}\n" for entry in state.log_history[count:]
+        new_entries = state.log_history[self._history_length :]
+        self._history_text += "".join(
+            f"{json.dumps(entry, default=str)}\n" for entry in new_entries
         )
-        self._history = len(state.log_history), text + added
+        self._history_length = len(state.log_history)
+        has_stopped_early = (
+            bool(trainer.control.should_training_stop) and state.global_step < state.max_steps
+        )
         return {
             "epoch": self._loop.position.epoch,
             "batches": self._loop.position.batches,
             "inherited": self._loop.position.inherited,
             "began_at": self._loop.began_at,
             "midway": self.data.taken > 0,
-            "stopped": bool(trainer.control.should_training_stop)
-            and state.global_step < state.max_steps,
-            "state": {name: getattr(state, name) for name in _STATE},
+            "stopped": has_stopped_early,
+            "state": {name: getattr(state, name) for name in _STATE_FIELDS},
             "folders": [
                 os.path.abspath(path or "")
                 for path in (trainer.args.output_dir, state.best_model_checkpoint)
             ],
-            "history": self._history[1],  # as text, so that the snapshot keeps its layout
+            "history": self._history_text,  # as text, so that the snapshot keeps its layout
             "totals": {name: getattr(trainer, name) for name in _TOTALS if hasattr(trainer, name)},
-            "loss": self._loss,
+            "loss": self._loss_sum,
             "callbacks": {
                 name: callback.state().get("attributes", {})
-                for name, callback in self._callbacks().items()
+                for name, callback in self._stateful_callbacks().items()
             },
         }
 
-    def _load(self, saved: dict[str, Any]) -> None:
+    def _load_progress(self, saved: dict[str, Any]) -> None:
+        """Bring the Trainer's loop and callbacks to the saved result of ``_save_progress``."""
         trainer = self.trainer
         self._resumed = True
         self._loop.position = LoopPosition(
             saved["epoch"], saved.get("batches", 0), saved.get("inherited", 0)
         )
-        vars(trainer.state).update(_pick_fields(saved["state"], _STATE))
-        # The trainer makes a path of it.
+        vars(trainer.state).update(_pick_fields(saved["state"], _STATE_FIELDS))
+        # The trainer puts this step into a path, and a checkpoint may come from anyone.
         if not isinstance(trainer.state.best_global_step, int | None):
             raise StateError(
                 "restore: the best step of the checkpoint is not a number, "
@@ -386,57 +417,63 @@ class _TransformersStage(TrainerStage):
         trainer.state.log_history = [json.loads(line) for line in saved["history"].splitlines()]
         vars(trainer).update(_pick_fields(saved["totals"], _TOTALS))
         if trainer.state.best_model_checkpoint is not None:
-            self._find_best(*saved["folders"])
-        self._loss = saved["loss"].to(trainer.args.device, copy=True)
-        self._owes_loss = True
-        if saved["midway"]:  # its hooks may set what is in no snapshot
-            trainer.state.epoch = self._loop.began_at = saved["began_at"]
-            with restrict_pickle(False):  # they read the script's own files
-                trainer.control = trainer.callback_handler.call_event(
-                    "on_epoch_begin", trainer.args, trainer.state, trainer.control
-                )
-            trainer.state.epoch = saved["state"]["epoch"]
+            self._relocate_best_checkpoint(*saved["folders"])
+        self._loss_sum = saved["loss"].to(trainer.args.device, copy=True)
+        self._has_pending_loss = True
+        if saved["midway"]:
+            self._repeat_epoch_start(saved)
         trainer.control.should_training_stop = (
             saved["stopped"] or trainer.state.global_step >= trainer.state.max_steps
         )
-        # The user has shortened the training.
+        # The user has shortened the training, so leave out the rest of this epoch.
         if trainer.control.should_training_stop and saved["midway"]:
             self._loop.position = LoopPosition(saved["epoch"] + 1)
-        for name, callback in self._callbacks().items():
-            vars(callback).update(
-                _pick_fields(
-                    saved["callbacks"].get(name, {}), callback.state().get("attributes", {})
-                )
-            )
+        for name, callback in self._stateful_callbacks().items():
+            saved_attributes = saved["callbacks"].get(name, {})
+            exported_names = callback.state().get("attributes", {})
+            vars(callback).update(_pick_fields(saved_attributes, exported_names))
 
-    def _find_best(self, output_dir: str, best: str) -> None:
-        """Bring the best checkpoint from the earlier ``output_dir`` into this one, where the
-        trainer looks for it.
+    def _repeat_epoch_start(self, saved: dict[str, Any]) -> None:
+        """Repeat the start hooks of the interrupted epoch: they may set what no snapshot has."""
+        trainer = self.trainer
+        trainer.state.epoch = saved["began_at"]
+        self._loop.began_at = saved["began_at"]
+        with restrict_pickle(False):  # hooks read the script's own files
+            trainer.control = trainer.callback_handler.call_event(
+                "on_epoch_begin", trainer.args, trainer.state, trainer.control
+            )
+        trainer.state.epoch = saved["state"]["epoch"]
+
+    def _relocate_best_checkpoint(self, old_output_dir: str, best: str) -> None:
+        """Bring the checkpoint ``best`` into the present ``output_dir``, where the trainer looks.
+
+        Warn if it is lost.
         """
         args = self.trainer.args
         state = self.trainer.state
-        if SOURCES.is_foreign:  # the trainer loads this folder at the end
+        if SOURCES.is_foreign:
+            # The trainer loads this folder at the end, so do not trust the saved path.
             state.best_model_checkpoint = os.path.join(
                 args.output_dir, f"checkpoint-{state.best_global_step}"
             )
-        aside = _best_copy_path(output_dir, best, state.best_metric)
-        if SOURCES.allows(aside) and os.path.isdir(aside):
-            best = aside
+        # A later training in the same folder leaves such a copy: see ``_set_aside_best``.
+        copy_aside = _best_copy_path(old_output_dir, best, state.best_metric)
+        if SOURCES.allows(copy_aside) and os.path.isdir(copy_aside):
+            best = copy_aside
             self._shares_folder = True
-        if os.path.dirname(best) == output_dir and (self._shares_folder or not SOURCES.is_foreign):
+        keeps_name = self._shares_folder or not SOURCES.is_foreign
+        if keeps_name and os.path.dirname(best) == old_output_dir:
             state.best_model_checkpoint = os.path.join(args.output_dir, os.path.basename(best))
         copy_named_file(best, state.best_model_checkpoint)
-        if args.should_save and not _holds_best(state):
+
+        if args.should_save and not _is_best_intact(state):
             self._lost_best = state.best_model_checkpoint
             # If a later one has replaced it, the steps that are about to be repeated will write
             # that one again.
-            steps = (
-                path.name.removeprefix("checkpoint-")
-                for path in Path(output_dir).glob("checkpoint-*")
+            may_be_replaced = SOURCES.allows(old_output_dir) and _has_checkpoint_after(
+                old_output_dir, state.global_step
             )
-            if not SOURCES.allows(output_dir) or not any(
-                step.isdecimal() and int(step) > state.global_step for step in steps
-            ):
+            if not may_be_replaced:
                 self.run._session.warn(
                     EventReason.STATE_NOT_SAVED, self._lost_best, describe_loss(best)
                 )
@@ -448,7 +485,7 @@ class _TransformersStage(TrainerStage):
         """
         state = self.trainer.state
         lost = self._lost_best
-        if lost is not None and state.best_model_checkpoint == lost and not _holds_best(state):
+        if lost is not None and state.best_model_checkpoint == lost and not _is_best_intact(state):
             self.run._session.warn(
                 EventReason.STATE_NOT_SAVED, lost, GONE.format(path=os.path.abspath(lost))
             )
@@ -462,6 +499,14 @@ def _pick_fields(saved: dict[str, Any], names: Collection[str]) -> dict[str, Any
     return {name: value for name, value in saved.items() if name in names}
 
 
+def _has_checkpoint_after(output_dir: str, step: int) -> bool:
+    for path in Path(output_dir).glob("checkpoint-*"):
+        number = path.name.removeprefix("checkpoint-")
+        if number.isdecimal() and int(number) > step:
+            return True
+    return False
+
+
 def _best_copy_path(output_dir: str, best: str, score: float) -> str:
     return os.path.join(output_dir, f".{os.path.basename(best)}-{score}")
 
@@ -469,7 +514,7 @@ def _best_copy_path(output_dir: str, best: str, score: float) -> str:
 def _set_aside_best(output_dir: str) -> None:
     """Copy the best checkpoint of the training that last used this folder.
 
-    A restart loads it again, and this training may overwrite it.
+    After a restart, that training loads it again. But the new training may overwrite it.
     """
     newest = max(
         Path(output_dir).glob("checkpoint-*/trainer_state.json"), key=os.path.getmtime, default=None
@@ -487,12 +532,14 @@ def _set_aside_best(output_dir: str) -> None:
         )
 
 
-def _holds_best(state: Any) -> bool:
+def _is_best_intact(state: TrainerState) -> bool:
     """Whether the best checkpoint is complete, and no other training has overwritten it."""
     try:
-        found = json.loads(Path(state.best_model_checkpoint, "trainer_state.json").read_text())
+        on_disk = json.loads(Path(state.best_model_checkpoint, "trainer_state.json").read_text())
     except (OSError, ValueError):
         return False
+    # Another training that has overwritten it has the same step, but another score.
     return bool(
-        found["global_step"] != state.best_global_step or found["best_metric"] == state.best_metric
+        on_disk["global_step"] != state.best_global_step
+        or on_disk["best_metric"] == state.best_metric
     )

@@ -6,9 +6,10 @@ from __future__ import annotations
 
 import os
 import threading
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import cache, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.common.user_code import note_trainer_caller
 from keepstep.integrations.trainers.auto_callback import (
@@ -28,18 +29,23 @@ from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.rank.step_down import leave_trainer, step_down
 from keepstep.state.arrays import isinstance_by_name
 
+if TYPE_CHECKING:
+    from types import ModuleType
+
+    from transformers import Trainer
+
 _OWN_TRAIN = ProtectionReport(
     ProtectionLevel.NONE,
     "A subclass of Trainer trains without calling Trainer.train",
     "Call super().train(), or name its checkpoints in restart.resume",
 )
-# A subclass's own loop may leave some out.
+# Any of these shows that steps have begun. A subclass's own loop may leave some out.
 _EVENTS_OF_STEPS = ("on_step_begin", "on_step_end", "on_epoch_end")
-_training: list[Any] = []  # the trainer that is inside ``train``
+_training: list[Trainer] = []  # the trainer that is inside ``train``
 
 
 @cache
-def hook_trainer(module: Any) -> None:
+def hook_trainer(module: ModuleType) -> None:
     """Hook the module ``transformers.trainer``."""
     ENTRY.check(module=module)
     ENTRY.wrap(module.Trainer, train=_train)
@@ -48,22 +54,29 @@ def hook_trainer(module: Any) -> None:
 
 
 def _train(
-    train: Any, trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **options: Any
+    train: Callable[..., Any],
+    trainer: Trainer,
+    resume_from_checkpoint: str | bool | None = None,
+    *args: Any,
+    **options: Any,
 ) -> Any:
-    is_asked = any(
+    """Stand in for ``Trainer.train``: prepare the protection, call the original, and clean up."""
+    has_script_callback = any(
         isinstance_by_name(callback, "keepstep.transformers.KeepStep")
         for callback in trainer.callback_handler.callbacks
     )
-    if not is_asked and step_aside_in_thread():
+    if not has_script_callback and step_aside_in_thread():
         return train(trainer, resume_from_checkpoint, *args, **options)
     with ExitStack() as call:
         if _is_new_training():
             note_trainer_caller("transformers")
             _training.append(trainer)
             call.callback(_training.clear)
-            resume_from_checkpoint = _protect(trainer, resume_from_checkpoint, call, is_asked)
+            resume_from_checkpoint = _protect(
+                trainer, resume_from_checkpoint, call, has_script_callback
+            )
         result = train(trainer, resume_from_checkpoint, *args, **options)
-    if not _training:
+    if not _training:  # this was the outermost call
         leave_trainer()
         if find_script_run() is None:
             remove_patches(trainer)
@@ -71,13 +84,17 @@ def _train(
 
 
 def _is_new_training() -> bool:
-    """A trainer that runs inside another one is part of that one's step."""
+    """Whether we are in a job, and inside no other ``train``, whose step this would be part of."""
     return bool(os.environ.get("KEEPSTEP_SHM")) and not _training
 
 
-def _protect(trainer: Any, checkpoint: Any, call: ExitStack, is_asked: bool) -> Any:
+def _protect(
+    trainer: Trainer, checkpoint: str | bool | None, call: ExitStack, has_script_callback: bool
+) -> str | bool | None:
     """Prepare snapshots and their fallback. Return the checkpoint that the Trainer should load."""
-    fallback = TrainerCheckpointFallback(trainer, call, describe_transformers(trainer, is_asked))
+    fallback = TrainerCheckpointFallback(
+        trainer, call, describe_transformers(trainer, has_script_callback)
+    )
     call.enter_context(
         ENTRY.wrap(trainer.callback_handler, call_event=partial(_fall_back_at_step, fallback))
     )
@@ -93,9 +110,14 @@ def _protect(trainer: Any, checkpoint: Any, call: ExitStack, is_asked: bool) -> 
 
 
 def _fall_back_at_step(
-    fallback: TrainerCheckpointFallback, notify: Any, event: str, /, *args: Any, **options: Any
+    fallback: TrainerCheckpointFallback,
+    notify: Callable[..., Any],
+    event: str,
+    /,
+    *args: Any,
+    **options: Any,
 ) -> Any:
-    """Step down if a step begins without snapshots.
+    """Wrap the callbacks' ``call_event``: step down if a step begins without snapshots.
 
     Only now can we tell what a subclass or a callback does.
     """
@@ -107,7 +129,8 @@ def _fall_back_at_step(
     return control
 
 
-def _notice_other_training(notify: Any, /, *args: Any, **options: Any) -> Any:
+def _notice_other_training(notify: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    """Wrap ``on_train_begin``: step down if a training begins that has bypassed ``_train``."""
     control = notify(*args, **options)
     if (
         _is_new_training()

@@ -10,11 +10,12 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import cache
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from zipfile import is_zipfile
 
 import torch
@@ -30,6 +31,9 @@ from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.state.stage_hyperparameters import HyperparameterHashes
 from keepstep.state.stage_keys import stable_words
 
+if TYPE_CHECKING:
+    from transformers import Trainer, TrainingArguments
+
 _STATE_FILE = "trainer_state.json"  # the first rank writes it last
 _MARK = ".keepstep-"  # followed by the name of a training
 _CHECKPOINT = re.compile(r"checkpoint-(\d+)")
@@ -41,7 +45,7 @@ class TrainerCheckpointFallback:
     """The fallback for one call of ``Trainer.train``. ``call`` is closed when that returns."""
 
     def __init__(
-        self, trainer: Any, call: ExitStack, hyperparameters: HyperparameterHashes
+        self, trainer: Trainer, call: ExitStack, hyperparameters: HyperparameterHashes
     ) -> None:
         # Why there are no snapshots, and the remedy. None once there are, or once the job knows.
         self.obstacle: tuple[str, str] | None = (
@@ -55,91 +59,97 @@ class TrainerCheckpointFallback:
             ),
         )
         self._trainer = trainer
-        self._call = call
+        self._until_train_returns = call
         self._folder = Path(trainer.args.output_dir)
         self._is_search = getattr(trainer, "hp_search_backend", None) is not None
         self.step_down = StepDownHandler(hyperparameters)
         self._mark = _MARK + _digest(self.step_down.key)
-        self._earlier = _EarlierFolders(self._mark, self._folder)
+        self._earlier_folders = _EarlierFolders(self._mark, self._folder)
 
-    def choose(self, wanted: Any) -> Any:
-        """Return the value for ``resume_from_checkpoint``, in place of the script's.
+    def choose(self, wanted: str | bool | None) -> str | bool | None:
+        """Return the value for ``resume_from_checkpoint``, in place of the script's ``wanted``.
 
-        All ranks must call it.
+        After a restart, that is this training's newest whole checkpoint. All ranks must call it.
         """
         if not is_restart() or self._is_search:
             return wanted
         args = self._trainer.args
-        found = _checkpoints(self._folder)
-        own = [path for path in found if (path / self._mark).exists()]
+        checkpoints = _list_checkpoints(self._folder)
+        marked = [path for path in checkpoints if (path / self._mark).exists()]
         newest = self._find_newest()
         if newest:
             if args.should_save:  # a finished training makes no step, so it never takes over
-                self._earlier.record()
+                self._earlier_folders.record()
             _accept_numbered_cpus()
             note_own_resume()
             print(f"keepstep: The Trainer resumes from its own checkpoint {newest}", flush=True)
             return str(newest)
-        # The script has found a torn one.
-        if own and (
-            wanted is True or (wanted and Path(wanted).resolve() in map(Path.resolve, own))
-        ):
-            return next((str(path) for path in reversed(found) if path not in own), None)
-        return wanted
+
+        # All that this training has written are torn. If the script has picked one of them, or asks
+        # for the newest, take the newest other one.
+        wants_torn_checkpoint = marked and (
+            wanted is True or (wanted and Path(wanted).resolve() in map(Path.resolve, marked))
+        )
+        if not wants_torn_checkpoint:
+            return wanted
+        unmarked = [path for path in checkpoints if path not in marked]
+        return str(unmarked[-1]) if unmarked else None
 
     def refuse_if_abandoned(self) -> None:
         """Raise Unsupported if this training has given up snapshots before the restart.
 
         All ranks must call it.
         """
-        records = (
-            _gather(self.step_down.recall(), self._trainer.args.world_size) if is_restart() else []
-        )
+        if not is_restart():
+            return
+        # Only some ranks may find the record.
+        records = _gather(self.step_down.recall(), self._trainer.args.world_size)
         earlier = next(filter(None, records), None)
-        if earlier and self.step_down.repeat(
-            earlier, has_checkpoint=self._find_newest() is not None
-        ):
+        if not earlier:
+            return
+        has_checkpoint = self._find_newest() is not None
+        if self.step_down.repeat(earlier, has_checkpoint):
             raise Unsupported(earlier.reason, earlier.remedy)
 
     def _find_newest(self) -> Path | None:
         """Return this training's newest checkpoint that is whole on all ranks."""
         args = self._trainer.args
-        folders = (*map(Path, self._earlier.paths), self._folder)
-        own = [
+        folders = (*map(Path, self._earlier_folders.paths), self._folder)
+        marked = [
             path
             for folder in folders
-            for path in _checkpoints(folder)
+            for path in _list_checkpoints(folder)
             if (path / self._mark).exists()
         ]
-        whole = {
+        whole_here = {
             path.name: path
-            for path in own
+            for path in marked
             if is_complete_checkpoint(path, args.process_index, args.world_size)
         }
-        names = set(whole).intersection(*_gather(list(whole), args.world_size))
-        return (
-            whole[max(names, key=lambda name: int(name.removeprefix("checkpoint-")))]
-            if names
-            else None
-        )
+        whole_everywhere = set(whole_here).intersection(*_gather(list(whole_here), args.world_size))
+        if not whole_everywhere:
+            return None
+        newest = max(whole_everywhere, key=lambda name: int(name.removeprefix("checkpoint-")))
+        return whole_here[newest]
 
     def take_over(self) -> None:
         """Report the ``obstacle``, and mark the checkpoints from now on."""
         if self.obstacle is None:
             return
-        report = self._report(*self.obstacle)
+        report = self._build_report(*self.obstacle)
         self.obstacle = None
         self.step_down.announce(report)
         if self._trainer.args.should_save and not self._is_search:
-            self._earlier.record()
-            self._call.enter_context(
+            self._earlier_folders.record()
+            self._until_train_returns.enter_context(
                 OWN_CHECKPOINTS.wrap(self._trainer, save_model=self._save_model)
             )
-            self._call.enter_context(
+            self._until_train_returns.enter_context(
                 OWN_CHECKPOINTS.wrap(self._trainer.callback_handler, on_save=self._end_save)
             )
 
-    def _report(self, reason: str, remedy: str) -> ProtectionReport:
+    def _build_report(self, reason: str, remedy: str) -> ProtectionReport:
+        """Return the protection that is left without snapshots."""
         if self._is_search:  # a restart would draw other values
             return ProtectionReport(
                 ProtectionLevel.NONE, reason, "Use one job for each trial, as in a sweep"
@@ -154,52 +164,61 @@ class TrainerCheckpointFallback:
             )
         return ProtectionReport(ProtectionLevel.OWN_CHECKPOINTS, reason, remedy)
 
-    def _current(self) -> Path:
+    def _current_checkpoint(self) -> Path:
         return self._folder / f"checkpoint-{self._trainer.state.global_step}"
 
-    def _save_model(self, save: Any, output_dir: Any = None, *args: Any, **options: Any) -> Any:
-        """Mark a new checkpoint first, because the Trainer deletes older ones before it calls
-        on_save.
+    def _save_model(
+        self, save: Callable[..., Any], output_dir: str | None = None, *args: Any, **options: Any
+    ) -> Any:
+        """Wrap ``save_model``: mark a new checkpoint as this training's before it is written.
+
+        ``on_save`` would be too late, because the Trainer deletes the older ones before that.
         """
-        folder = self._current()
+        folder = self._current_checkpoint()
         if output_dir is not None and Path(output_dir) == folder:
             folder.mkdir(parents=True, exist_ok=True)
-            for mark in set(folder.glob(f"{_MARK}*")) - {folder / self._mark}:
-                mark.unlink(missing_ok=True)
-            # Else a mix of old and new files would look whole.
+            for other_mark in set(folder.glob(f"{_MARK}*")) - {folder / self._mark}:
+                other_mark.unlink(missing_ok=True)
+            # If it overwrites a checkpoint, leave the mark to ``_end_save``. Otherwise a mix of
+            # old and new files would look whole.
             if not (folder / _STATE_FILE).exists():
                 (folder / self._mark).touch()
         return save(output_dir, *args, **options)
 
-    def _end_save(self, notify: Any, /, *args: Any, **options: Any) -> Any:
+    def _end_save(self, notify: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        """Wrap ``on_save``: mark the finished checkpoint as this training's."""
         with suppress(FileNotFoundError):  # a subclass may save elsewhere
-            (self._current() / self._mark).touch()
+            (self._current_checkpoint() / self._mark).touch()
         return notify(*args, **options)
 
 
 class _EarlierFolders:
-    """Remembers the ``output_dir`` of each start of a training, if only a time or an id in its name
-    changes.
+    """Remembers the ``output_dir`` of each start of a training.
+
+    It finds those that differ from the present one only by a time or an id in their name.
     """
 
     def __init__(self, mark: str, folder: Path) -> None:
         self.paths: list[str] = []
         self._folder = os.path.abspath(folder)
-        self._writer = [os.environ.get(f"KEEPSTEP_{name}") for name in ("ATTEMPT", "GENERATION")]
-        # A date and a time may be two folders.
-        name = _digest((mark, stable_words([self._folder.replace("/", "_").replace("=", "_")])))
+        self._this_start = [
+            os.environ.get(f"KEEPSTEP_{name}") for name in ("ATTEMPT", "GENERATION")
+        ]
+        # Treat the path as one word, because a date and a time may be two folders.
+        path_as_word = self._folder.replace("/", "_").replace("=", "_")
+        name = _digest((mark, stable_words([path_as_word])))
         self._file = Path(
             os.environ.get("KEEPSTEP_CHECKPOINT_DIR", ""), f".output-dirs-{name}.json"
         )
         with suppress(OSError, ValueError):
             writer, paths = json.loads(self._file.read_text())
-            if writer != self._writer:  # else the job runs the same command twice
+            if writer != self._this_start:  # else the job runs the same command twice
                 self.paths = [path for path in paths if path != self._folder]
 
     def record(self) -> None:
         draft = self._file.with_suffix(f".{os.environ.get('KEEPSTEP_RANK', 0)}")
         try:
-            text = json.dumps([self._writer, [*self.paths, self._folder]])
+            text = json.dumps([self._this_start, [*self.paths, self._folder]])
             write_atomically(self._file, text.encode(), draft=draft)
         except OSError as error:
             print(
@@ -209,7 +228,7 @@ class _EarlierFolders:
             )
 
 
-def _missing_setting(args: Any, max_steps: int) -> str:
+def _missing_setting(args: TrainingArguments, max_steps: int) -> str:
     """Return the change that would make the Trainer save checkpoints from which it can resume.
 
     Empty if it does.
@@ -227,7 +246,7 @@ def _digest(value: object) -> str:
     return blake2b(ascii(value).encode(), digest_size=8).hexdigest()
 
 
-def _checkpoints(folder: Path) -> list[Path]:
+def _list_checkpoints(folder: Path) -> list[Path]:
     """Return the checkpoints in an ``output_dir``, oldest first."""
     by_step = {
         int(match[1]): path
@@ -241,27 +260,26 @@ def _gather(value: Any, ranks: int) -> list[Any]:
     """Return the values of all ranks."""
     if ranks == 1 or not dist.is_initialized():
         return [value]
-    of_all = [value] * dist.get_world_size()
-    dist.all_gather_object(of_all, value)
-    return of_all
+    values = [value] * dist.get_world_size()
+    dist.all_gather_object(values, value)
+    return values
 
 
 @cache
 def _accept_numbered_cpus() -> None:
-    """With several ranks on CPUs, older Trainers load their optimizer to "cpu:0", which torch.load
-    does not know.
+    """Teach ``torch.load`` the device "cpu:0".
+
+    With several ranks on CPUs, older Trainers load their optimizer to it.
     """
     torch.serialization.register_package(
         _LAST_PRIORITY,
-        lambda _: None,
-        lambda data, device: data if device.startswith("cpu:") else None,
+        tagger=lambda _: None,
+        deserializer=lambda data, device: data if device.startswith("cpu:") else None,
     )
 
 
 def is_complete_checkpoint(folder: Path, rank: int, ranks: int) -> bool:
-    """Return whether the first rank and this one have finished a checkpoint, and no file in it is
-    cut off.
-    """
+    """Whether the first rank and this one have finished a checkpoint, and no file is cut off."""
     # Each rank writes it after its other files.
     random_state = folder / (f"rng_state_{rank}.pth" if ranks > 1 else "rng_state.pth")
     archives = [
@@ -284,25 +302,26 @@ def _has_all_tensors(path: Path) -> bool:
         return file_formats.is_complete_file(file, path.name) is not False
 
 
-def accept_own_output(initialize: Any, args: Any, /, *more: Any, **options: Any) -> None:
-    """Set ``overwrite_output_dir`` after a restart, if this job has found that folder empty and has
-    left no checkpoint there.
+def accept_own_output(
+    initialize: Callable[..., None], args: TrainingArguments, /, *more: Any, **options: Any
+) -> None:
+    """Wrap ``TrainingArguments.__post_init__``, so that a restart may reuse its ``output_dir``.
 
-    Many scripts refuse a folder that has files but no checkpoint. This wraps
-    ``TrainingArguments.__post_init__``.
+    Many scripts refuse a folder that has files but no checkpoint. If this job has found the folder
+    empty and has left no checkpoint there, set ``overwrite_output_dir``.
     """
     initialize(args, *more, **options)
-    saved = os.environ.get("KEEPSTEP_CHECKPOINT_DIR")
-    if not saved or getattr(args, "overwrite_output_dir", True):
+    job_folder = os.environ.get("KEEPSTEP_CHECKPOINT_DIR")
+    if not job_folder or getattr(args, "overwrite_output_dir", True):
         return
     folder = Path(args.output_dir).resolve()
     # Our record would be the file that the script refuses.
-    if Path(saved).resolve().is_relative_to(folder):
+    if Path(job_folder).resolve().is_relative_to(folder):
         return
-    record = Path(saved, f".was-empty-{_digest(str(args.output_dir))}")
+    was_empty_record = Path(job_folder, f".was-empty-{_digest(str(args.output_dir))}")
     if not any(folder.glob("*")):
-        record.touch()
-    elif is_restart() and record.exists() and not _checkpoints(folder):
+        was_empty_record.touch()
+    elif is_restart() and was_empty_record.exists() and not _list_checkpoints(folder):
         args.overwrite_output_dir = True
         print(
             f"keepstep: Only this job has written to {args.output_dir}, "

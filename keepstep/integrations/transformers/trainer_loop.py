@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from transformers import trainer as library
 from transformers.trainer_utils import has_length
@@ -23,12 +23,18 @@ from keepstep.integrations.trainers.support import TrainerPatches
 from keepstep.patches.patch import limit_to_thread
 from keepstep.patches.transformers import EPOCH_METHOD, LOOP
 
+if TYPE_CHECKING:
+    from torch.utils.data import DataLoader
+    from transformers import Trainer, TrainerControl, TrainerState, TrainingArguments
+
 
 @dataclass
 class LoopPosition:
+    """A position in the training, in epochs and batches."""
+
     epoch: int = 0
-    batches: int = 0  # that were trained in this epoch
-    inherited: int = 0  # of these, before the Trainer's own checkpoint from which the job began
+    batches: int = 0  # how many of this epoch have been trained
+    inherited: int = 0  # how many of these precede the Trainer's checkpoint that the job began from
 
 
 class LoopListener(Protocol):
@@ -40,34 +46,37 @@ class LoopListener(Protocol):
         The first batch comes next.
         """
 
-    def batches(self, loader: Any) -> Iterator[Any]: ...
+    def batches(self, loader: DataLoader[Any]) -> Iterator[Any]: ...
     def finish_step(self) -> None: ...
     def warn(self, lost: str, remedy: str) -> None: ...
 
 
 class TrainerLoop:
-    """One call of ``Trainer.train``.
+    """Follows the loop of one call of ``Trainer.train``, and lets it catch up after a restart.
 
-    It changes nothing until it has a ``listener``. ``call`` is closed when ``train`` returns.
+    It changes nothing until it has a ``listener``. ``call`` is closed when ``train`` returns. A
+    *window* is the batches of one update. Most private methods wrap one of the library, and get
+    the original as their first argument.
     """
 
-    def __init__(self, trainer: Any, patches: TrainerPatches, call: ExitStack) -> None:
+    def __init__(self, trainer: Trainer, patches: TrainerPatches, call: ExitStack) -> None:
         self.listener: LoopListener | None = None
-        self.position = LoopPosition()  # of training
-        self.has_begun = False
+        self.position = LoopPosition()  # where the training really is
+        self.has_begun = False  # the listener has restored the state
         self.has_epoch_ended = False
         self.began_at = 0.0  # ``state.epoch``, as on_epoch_begin saw it
         self._trainer = trainer
-        self._call = call
-        self._reached = LoopPosition()  # by the Trainer's loop
+        self._until_train_returns = call
+        self._loop_position = LoopPosition()  # where the Trainer's loop believes it is
         self._steps_per_epoch = 1
-        self._length = 1  # of the epoch, in batches
-        self._skipped = 0  # batches that the loop wanted to skip in this epoch
+        self._epoch_length = 1  # in batches
+        self._batches_to_skip = 0  # as many as the loop wanted to skip in this epoch
         self._hidden_steps = 0  # see ``start_at_zero``
-        self._is_library_code = False
-        self._is_partial = False  # this epoch began in another process
-        self._is_empty = True  # the loop has seen no batch in this epoch
+        self._is_library_code = False  # the library's loop runs, and not a subclass's copy
+        self._is_resumed_epoch = False  # this epoch began in another process
+        self._awaits_first_batch = True  # the loop has seen no batch in this epoch
         self._iterator: Iterator[Any] | None = None
+        # Each of these undoes temporary patches, at the moment that it names.
         self._until_fetch = call.enter_context(ExitStack())
         self._until_batch = call.enter_context(ExitStack())
         self._until_epoch_end = call.enter_context(ExitStack())
@@ -75,7 +84,7 @@ class TrainerLoop:
             LOOP,
             trainer,
             set_initial_training_values=self._note_sizes,
-            get_batch_samples=self._fetch,
+            get_batch_samples=self._fetch_window,
         )
         self._wrap(
             trainer.callback_handler, on_epoch_begin=self._begin_epoch, on_epoch_end=self._end_epoch
@@ -95,7 +104,7 @@ class TrainerLoop:
         call.callback(self.release)
 
     def _wrap(self, owner: Any, **wrappers: Callable[..., Any]) -> None:
-        self._call.enter_context(LOOP.wrap(owner, **wrappers))
+        self._until_train_returns.enter_context(LOOP.wrap(owner, **wrappers))
 
     def start_at_zero(self) -> None:
         """Hide the step of the checkpoint that the Trainer is about to load.
@@ -103,7 +112,7 @@ class TrainerLoop:
         The saved position may lie before it.
         """
 
-        def load(original: Any, *args: Any, **options: Any) -> Any:
+        def load(original: Callable[..., TrainerState], *args: Any, **options: Any) -> TrainerState:
             state = original(*args, **options)
             self._hidden_steps = state.global_step
             state.global_step = 0
@@ -120,7 +129,7 @@ class TrainerLoop:
         """
         self._until_fetch.close()
         state = self._trainer.state
-        self._reached = self._position_after(state.global_step)
+        self._loop_position = self._position_after(state.global_step)
         state.global_step += self._hidden_steps
         self.position = self._position_after(state.global_step)
 
@@ -131,7 +140,7 @@ class TrainerLoop:
     @property
     def is_catching_up(self) -> bool:
         """Whether the loop is in an epoch that ended before the restart."""
-        return self.listener is not None and self._reached.epoch < self.position.epoch
+        return self.listener is not None and self._loop_position.epoch < self.position.epoch
 
     def next_epoch(self) -> None:
         """Count the epoch that has ended.
@@ -140,75 +149,107 @@ class TrainerLoop:
         """
         if not self.is_catching_up:
             self.position = LoopPosition(self.position.epoch + 1)
-        self._reached = LoopPosition(self._reached.epoch + 1)
+        self._loop_position = LoopPosition(self._loop_position.epoch + 1)
         self.has_epoch_ended = False
 
     def _position_after(self, steps: int) -> LoopPosition:
+        """Return where a Trainer starts whose own checkpoint has this many steps."""
         epoch, windows = divmod(steps, self._steps_per_epoch)
-        return LoopPosition(epoch, windows * self._window, windows * self._window)
+        batches = windows * self._window_length
+        return LoopPosition(epoch, batches=batches, inherited=batches)
 
     @property
-    def _window(self) -> int:
+    def _window_length(self) -> int:
         return int(self._trainer.args.gradient_accumulation_steps)
 
-    def _note_sizes(self, compute: Any, *args: Any, **options: Any) -> Any:
+    def _note_sizes(self, compute: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        """Wrap ``set_initial_training_values``, whose second result is the steps per epoch."""
         sizes = compute(*args, **options)
         self._steps_per_epoch = sizes[1]
         return sizes
 
-    def _note_library_code(self, run: Any, /, *args: Any, **options: Any) -> Any:
-        # A copy of the loop may have further state in its local variables.
+    def _note_library_code(self, run: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        """Wrap the library's innermost loop, to learn that it runs.
+
+        We cannot resume a subclass's copy, which may have further state in its local variables.
+        """
         self._is_library_code = True
         return run(*args, **options)
 
     # -- epochs
 
-    def _begin_epoch(self, notify: Any, args: Any, state: Any, control: Any, **options: Any) -> Any:
-        if self.listener and self.has_begun and (self.is_catching_up or self.position.batches):
-            control.should_epoch_stop = False
+    def _begin_epoch(
+        self,
+        notify: Callable[..., TrainerControl],
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        **options: Any,
+    ) -> TrainerControl:
+        """Wrap ``on_epoch_begin``: hide the epochs that began before the restart from callbacks."""
+        began_before_restart = self.is_catching_up or self.position.batches
+        if self.listener and self.has_begun and began_before_restart:
+            control.should_epoch_stop = False  # as the original does
         else:
             self.began_at = state.epoch
             control = notify(args, state, control, **options)
         if self.listener:
             loader = self._trainer.callback_handler.train_dataloader
-            self._length = len(loader) if has_length(loader) else state.max_steps * self._window
-            self._is_empty = True
-            self._take_over_pass(loader)
+            self._epoch_length = (
+                len(loader) if has_length(loader) else state.max_steps * self._window_length
+            )
+            self._awaits_first_batch = True
+            self._replace_iterator(loader)
         return control
 
-    def _take_over_pass(self, loader: Any) -> None:
+    def _replace_iterator(self, loader: DataLoader[Any]) -> None:
         """Give the loop an iterator that starts the loader only at the first batch."""
 
-        def start(original: Any, each: Any) -> Any:
-            if each is not loader or not self._is_library_code:
-                return original(each)
+        def create_iterator(
+            original: Callable[[Any], Iterator[Any]], instance: DataLoader[Any]
+        ) -> Iterator[Any]:
+            if instance is not loader or not self._is_library_code:
+                return original(instance)
             self._until_fetch.close()
-            self._iterator = self._batches(loader)
+            self._iterator = self._iterate_batches(loader)
             return self._iterator
 
         self._until_fetch.close()
-        self._skipped = 0
+        self._batches_to_skip = 0
         if inspect.isfunction(getattr(type(loader), "__iter__", None)):
-            self._until_fetch.enter_context(LOOP.wrap(type(loader), __iter__=start))
+            self._until_fetch.enter_context(LOOP.wrap(type(loader), __iter__=create_iterator))
 
-    def _batches(self, loader: Any) -> Iterator[Any]:
+    def _iterate_batches(self, loader: DataLoader[Any]) -> Iterator[Any]:
+        """Yield the epoch's batches: from the listener, or as the loop would get them alone."""
         yield from (
             self.listener.batches(loader)
             if self.listener and self.has_begun
-            else islice(loader, self._skipped, None)
+            else islice(loader, self._batches_to_skip, None)
         )
 
-    def _skip_batches(self, skip: Any, dataloader: Any, num_batches: int = 0) -> Any:
-        if not (
+    def _skip_batches(
+        self, skip: Callable[..., Any], dataloader: DataLoader[Any], num_batches: int = 0
+    ) -> Any:
+        """Wrap ``skip_first_batches``: keep the training loader, and only note the number."""
+        is_our_loader = (
             self.listener
             and self._is_library_code
             and dataloader is self._trainer.callback_handler.train_dataloader
-        ):
+        )
+        if not is_our_loader:
             return skip(dataloader, num_batches)
-        self._skipped = num_batches
+        self._batches_to_skip = num_batches
         return dataloader
 
-    def _end_epoch(self, notify: Any, args: Any, state: Any, control: Any, **options: Any) -> Any:
+    def _end_epoch(
+        self,
+        notify: Callable[..., TrainerControl],
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        **options: Any,
+    ) -> TrainerControl:
+        """Wrap ``on_epoch_end``: hide the epochs that ended before the restart from callbacks."""
         self._until_batch.close()
         self._until_epoch_end.close()
         self._iterator = None
@@ -217,43 +258,56 @@ class TrainerLoop:
 
     # -- batches
 
-    def _fetch(
-        self, fetch: Any, epoch_iterator: Any, num_batches: int, *args: Any, **options: Any
+    def _fetch_window(
+        self,
+        fetch: Callable[..., Any],
+        epoch_iterator: Iterator[Any],
+        num_batches: int,
+        *args: Any,
+        **options: Any,
     ) -> Any:
+        """Wrap ``get_batch_samples``: count the last step, and return (batches, number of items).
+
+        The window is empty until the loop has caught up with the saved position.
+        """
         self._until_fetch.close()
         self._check_iterator(epoch_iterator)
         if self.listener:
             self.listener.finish_step()
-        if not self.listener:
+        if not self.listener:  # ask again, because the step may have released the loop
             return fetch(epoch_iterator, num_batches, *args, **options)
-        if self._is_empty:
-            self._is_partial = self.position.batches > 0
-        if self.is_catching_up:
+        if self._awaits_first_batch:
+            self._is_resumed_epoch = self.position.batches > 0
+        if self.is_catching_up:  # skip the whole epoch
             self._trainer.control.should_epoch_stop = True
             self._allow_empty_epoch()
             return [], None
-        if self._is_empty and self._reached.batches < self.position.batches:
-            self._reached.batches += self._window
+        if self._awaits_first_batch and self._loop_position.batches < self.position.batches:
+            self._loop_position.batches += self._window_length  # skip one window
             return [], None
-        # Whether a resumed loop knows its last window depends on the version.
+        # In some versions, a loop that resumed from its own checkpoint misjudges its last window.
         if self.position.inherited:
-            num_batches = min(self._window, self._length - self.position.batches)
+            num_batches = min(self._window_length, self._epoch_length - self.position.batches)
         window = fetch(epoch_iterator, num_batches, *args, **options)
-        if window[0]:
-            if self._reached.batches != self.position.batches:
+        batches = window[0]
+        if batches:
+            if self._loop_position.batches != self.position.batches:
                 self.listener.warn(
                     "the Trainer's count of windows",
                     "Return num_batches batches from get_batch_samples",
                 )
-            self._reached.batches += self._window
-            self._is_empty = False
-            self._prepare_batch()
-        elif self._is_empty and self._is_partial:
+            self._loop_position.batches += self._window_length
+            self._awaits_first_batch = False
+            self._force_update_if_last()
+        elif self._awaits_first_batch and self._is_resumed_epoch:
             self._allow_empty_epoch()
         return window
 
     def _check_iterator(self, iterator: Any) -> None:
-        """Begin with the first window, if the loop reads our iterator."""
+        """At the first window, begin if the loop reads our iterator, or else release the loop.
+
+        Later, warn if it reads another one.
+        """
         if self.listener is None:
             return
         if self.has_begun:
@@ -269,47 +323,66 @@ class TrainerLoop:
             self.release()
 
     def _allow_empty_epoch(self) -> None:
-        """Keep the loop from warning about an epoch without batches, and from ending training after
-        it.
-        """
+        """Keep the loop from warning about an epoch without batches, and from stopping after it."""
         control = self._trainer.control
         self._until_epoch_end.close()
+        # At the end of the epoch, set the flag back to its present value.
         self._until_epoch_end.callback(
             setattr, control, "should_training_stop", control.should_training_stop
         )
         self._until_epoch_end.enter_context(LOOP.replace(library.logger, disabled=True))
 
-    def _prepare_batch(self) -> None:
-        """Make the loop update after the last batch of a partial epoch.
+    def _force_update_if_last(self) -> None:
+        """If the next batch is the last of a resumed epoch, make the loop update after it.
 
-        It then calls on_step_begin at once, where we undo this.
+        The loop's own count is too low to notice. It then calls on_step_begin, which undoes this.
         """
-        if self._is_partial and self.position.batches + 1 == self._length:
+        if self._is_resumed_epoch and self.position.batches + 1 == self._epoch_length:
             self._until_batch.enter_context(
                 LOOP.replace(self._trainer.args, gradient_accumulation_steps=1)
             )
 
-    def _begin_step(self, notify: Any, args: Any, state: Any, control: Any, **options: Any) -> Any:
+    def _begin_step(
+        self,
+        notify: Callable[..., TrainerControl],
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        **options: Any,
+    ) -> TrainerControl:
+        """Wrap ``on_step_begin``: hide the extra call that ``_force_update_if_last`` causes."""
         self._until_batch.close()
         if not self.has_begun:  # this loop gets its batches elsewhere
             self.release()
-        if self.listener and self._is_partial and self.position.batches % self._window:
+        is_inside_window = self.position.batches % self._window_length != 0
+        if self.listener and self._is_resumed_epoch and is_inside_window:
             return control
         return notify(args, state, control, **options)
 
-    def _end_substep(self, notify: Any, /, *args: Any, **options: Any) -> Any:
+    def _end_substep(
+        self, notify: Callable[..., TrainerControl], /, *args: Any, **options: Any
+    ) -> TrainerControl:
+        """Wrap ``on_substep_end``: count a batch after which no update comes."""
         control = notify(*args, **options)
         if self.listener:
             self.position.batches += 1
-            self._prepare_batch()
+            self._force_update_if_last()
         return control
 
-    def _end_step(self, notify: Any, args: Any, state: Any, control: Any, **options: Any) -> Any:
+    def _end_step(
+        self,
+        notify: Callable[..., TrainerControl],
+        args: TrainingArguments,
+        state: TrainerState,
+        control: TrainerControl,
+        **options: Any,
+    ) -> TrainerControl:
+        """Wrap ``on_step_end``: count the batch, and correct ``state.epoch`` in a resumed epoch."""
         if self.listener and self.has_begun:
             position = self.position
             position.batches += 1
-            epoch = position.epoch + position.batches / self._length
-            if self._is_partial:
+            epoch = position.epoch + position.batches / self._epoch_length
+            if self._is_resumed_epoch:
                 state.epoch = epoch
             elif not math.isclose(state.epoch, epoch):
                 self.listener.warn(

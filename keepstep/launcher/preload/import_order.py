@@ -1,8 +1,7 @@
-"""Notices in a rank that a preload has missed a variable, because the program sets it before its
-own import of that library.
+"""Notices in a rank that the program sets a variable that a preloaded library has already read.
 
 The program's source does not show what Hydra or an installed package sets. So we compare the
-variables when the program gets to the import.
+variables when the program gets to its own import of the library.
 """
 
 from __future__ import annotations
@@ -25,15 +24,16 @@ from keepstep.rank.claim import has_joined
 _IGNORED = READ_LATER | {"KMP_DUPLICATE_LIB_OK", "KMP_INIT_AT_FORK"}
 
 
-def _variables() -> dict[str, str]:
+def _read_variables_and_argv() -> dict[str, str]:
     return {**os.environ, ARGV: repr(sys.argv[1:])}
 
 
 class ImportWatch:
     """Notices variables that the program sets before it imports a preloaded library.
 
-    ``reads``: the variables that each preloaded name has read. ``missed`` gets the variable and the
-    imported name.
+    ``reads`` has the variables that each library has read during its preload. A library or
+    framework is "awaited" until the program imports it. ``missed`` is called with a variable that
+    has changed by then, and with the imported name.
     """
 
     def __init__(
@@ -42,38 +42,40 @@ class ImportWatch:
         frameworks = {
             name for names in READ_AT_IMPORT.values() for name in names if name in sys.modules
         } - {"numpy"}
-        self._prefixes = tuple(
+        self._framework_prefixes = tuple(
             prefix for prefix, names in READ_AT_IMPORT.items() if frameworks.intersection(names)
         )
-        self._frameworks = frameworks
-        self._awaited = dict(reads)
-        self._missed = missed
-        self._environment = _variables()
+        self._awaited_frameworks = frameworks
+        self._reads_by_awaited_library = dict(reads)
+        self._on_missed_variable = missed
+        self._initial_variables = _read_variables_and_argv()
 
     def install(self) -> None:
-        if self._frameworks:
-            self._wrap(builtins, "__import__")  # no finder hears of a module that is loaded already
-            self._wrap(importlib, "import_module")
+        if self._awaited_frameworks:
+            # An import hook would not do, because Python skips those for a loaded module.
+            self._wrap_import_function(builtins, "__import__")
+            self._wrap_import_function(importlib, "import_module")
 
-    def _wrap(self, owner: Any, attribute: str) -> None:
+    def _wrap_import_function(self, owner: Any, attribute: str) -> None:
+        """Replace an import function by one that checks the variables first.
+
+        The original comes back once the program has imported everything that is awaited.
+        """
         original = getattr(owner, attribute)
 
         def watched(name: str, *args: Any, **keywords: Any) -> Any:
-            members, level = args[2:] if len(args) == 4 else ((), 0)
-            if not level:
-                self._reach(
-                    {
-                        name,
-                        name.partition(".")[0],
-                        *(f"{name}.{member}" for member in members or ()),
-                    }
-                )
-            if not (self._awaited or self._frameworks):
+            # An import statement calls __import__(name, globals, locals, fromlist, level).
+            fromlist, level = args[2:] if len(args) == 4 else ((), 0)
+            if not level:  # a relative import stays inside its package
+                package = name.partition(".")[0]
+                members = (f"{name}.{member}" for member in fromlist or ())
+                self._check_variables_at_import({name, package, *members})
+            if not (self._reads_by_awaited_library or self._awaited_frameworks):
                 undo.close()
             try:
                 return original(name, *args, **keywords)
             except BaseException as error:
-                # Without this frame.
+                # Drop this frame from the traceback.
                 error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next
                 raise
 
@@ -83,19 +85,27 @@ class ImportWatch:
         )
         undo = IMPORT_ORDER.replace(owner, **{attribute: wraps(original)(watched)})
 
-    def _reach(self, names: set[str]) -> None:
-        reached = (libraries := names & self._awaited.keys()) or names & self._frameworks
+    def _check_variables_at_import(self, names: set[str]) -> None:
+        """Report the changed variables that matter to the modules ``names``, if awaited."""
+        libraries = names & self._reads_by_awaited_library.keys()
+        reached = libraries or names & self._awaited_frameworks
         if not reached:
             return
-        # Libraries share modules, and only the first preload shows what those read.
-        read = set[str]().union(*self._awaited.values()) if libraries else set()
-        prefixes = self._prefixes if self._frameworks and not has_joined() else ()
-        self._frameworks, self._awaited = (
-            set(),
-            {name: each for name, each in self._awaited.items() if name not in names},
-        )
-        for variable in sorted(
-            {name for name, _ in _variables().items() ^ self._environment.items()} - _IGNORED
-        ):
-            if variable in read or variable.startswith(prefixes):
-                self._missed(variable, min(reached))
+        # Libraries share modules, and only the first preload shows what those read. So the reads
+        # of all awaited libraries count.
+        read_by_libraries: set[str] = set()
+        if libraries:
+            read_by_libraries.update(*self._reads_by_awaited_library.values())
+        checks_frameworks = self._awaited_frameworks and not has_joined()
+        prefixes = self._framework_prefixes if checks_frameworks else ()
+        self._awaited_frameworks = set()  # a library imports its framework too
+        self._reads_by_awaited_library = {
+            library: variables
+            for library, variables in self._reads_by_awaited_library.items()
+            if library not in names
+        }
+        differences = _read_variables_and_argv().items() ^ self._initial_variables.items()
+        changed = {variable for variable, _ in differences} - _IGNORED
+        for variable in sorted(changed):
+            if variable in read_by_libraries or variable.startswith(prefixes):
+                self._on_missed_variable(variable, min(reached))

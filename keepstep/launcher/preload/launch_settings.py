@@ -27,13 +27,13 @@ from keepstep.launcher.preload.started_device import find_started_device
 from keepstep.patches.launch_tools import ACCELERATE_SETTINGS
 from keepstep.protocol.messages import LauncherConfig
 
-_OURS = ("MASTER_", "KMP_", "OMP_NUM_THREADS", *NO_GPUS)  # KeepStep places the ranks
+_SET_BY_KEEPSTEP = ("MASTER_", "KMP_", "OMP_NUM_THREADS", *NO_GPUS)  # KeepStep places the ranks
 
 
 def apply_launch(config: LauncherConfig) -> str | None:
-    """Check the tool in the job's command, and take over its settings.
+    """Check the launch tool in the job's command, and apply its settings to this process.
 
-    Return a sentence if KeepStep cannot do what it asks for.
+    Return None, or a message for the user if KeepStep cannot do what the command asks for.
     """
     try:
         launch = parse_launch(config.framework, config.command)
@@ -42,39 +42,39 @@ def apply_launch(config: LauncherConfig) -> str | None:
         launch.check(config.nodes, config.processes_per_node, config.gpus_per_node)
     except BadCommand as error:
         return str(error)
-    if (
-        launch.tool == "deepspeed"
-        and config.nodes > 1
-        and os.path.isfile(file := os.environ.get("DS_ENV_FILE", ".deepspeed_env"))
-    ):
+    deepspeed_env_file = os.environ.get("DS_ENV_FILE", ".deepspeed_env")
+    if launch.tool == "deepspeed" and config.nodes > 1 and os.path.isfile(deepspeed_env_file):
         return (
-            f"KeepStep starts the ranks in place of deepspeed, and does not read {file}; "
-            "move its variables to `env`, and remove it"
+            "KeepStep starts the ranks in place of deepspeed, and does not read "
+            f"{deepspeed_env_file}; move its variables to `env`, and remove it"
         )
     if launch.tool != ACCELERATE:
         return None
-    found = (
-        _ask(launch, config)
-        if find_started_device()
-        else call_in_fork(lambda: _ask(launch, config), "accelerate crashed")
-    )  # it starts GPUs
-    if isinstance(found, str):
-        return found
-    os.environ.update(found)
-    # For DeepSpeed, it adds the working directory.
-    if "PYTHONPATH" in found and sys.path[0] != os.getcwd():
+    # accelerate starts the GPUs, so ask it in a fork, unless a device has started anyway.
+    if find_started_device():
+        variables_or_problem = _ask_accelerate(launch, config)
+    else:
+        variables_or_problem = call_in_fork(
+            lambda: _ask_accelerate(launch, config), crashed="accelerate crashed"
+        )
+    if isinstance(variables_or_problem, str):
+        return variables_or_problem
+    os.environ.update(variables_or_problem)
+    # For DeepSpeed, accelerate adds the working directory to PYTHONPATH.
+    if "PYTHONPATH" in variables_or_problem and sys.path[0] != os.getcwd():
         sys.path.insert(0, os.getcwd())
     return None
 
 
-def _ask(launch: LaunchCommand, config: LauncherConfig) -> dict[str, str] | str:
-    """Return the variables, or what is wrong."""
+def _ask_accelerate(launch: LaunchCommand, config: LauncherConfig) -> dict[str, str] | str:
+    """Return the variables that `accelerate launch` would set, or a message about what is wrong."""
+    complaints = io.StringIO()
     try:
-        with contextlib.redirect_stderr(complaints := io.StringIO()):
-            return _variables(launch, config)
+        with contextlib.redirect_stderr(complaints):
+            return _collect_accelerate_variables(launch, config)
     except BadCommand as error:
         return str(error)
-    except SystemExit:
+    except SystemExit:  # argparse has printed its error
         return (
             f"{ACCELERATE} refuses its options: "
             f"{complaints.getvalue().rpartition('error: ')[2].strip()[:500]}"
@@ -85,20 +85,21 @@ def _ask(launch: LaunchCommand, config: LauncherConfig) -> dict[str, str] | str:
         return f"{ACCELERATE} failed with {type(error).__name__}: {str(error)[:500]}"
 
 
-def _variables(launch: LaunchCommand, config: LauncherConfig) -> dict[str, str]:
+def _collect_accelerate_variables(launch: LaunchCommand, config: LauncherConfig) -> dict[str, str]:
+    """Run `accelerate launch` without starting processes, and return the variables that it adds.
+
+    Raises BadCommand, and whatever accelerate raises.
+    """
     tool: Any = import_module("accelerate.commands.launch")
     ACCELERATE_SETTINGS.check(launch=tool)
-    args, found, before = (
-        tool.launch_command_parser().parse_args(launch.words),
-        {},
-        dict(os.environ),
-    )
+    args = tool.launch_command_parser().parse_args(launch.words)
+    environment_before = dict(os.environ)
     if args.training_script != launch.script[0]:
         raise BadCommand(
             f"KeepStep cannot tell the options of {ACCELERATE} from the script; "
             "move them into a config file"
         )
-    # Another node may have other settings.
+    # Refuse this node's default config, because another node may have other settings.
     if launch.reads_default_config() and os.path.isfile(tool.default_config_file):
         raise BadCommand(DEFAULT_CONFIG.format(f"the node's {tool.default_config_file}"))
     if not args.config_file:
@@ -106,21 +107,12 @@ def _variables(launch: LaunchCommand, config: LauncherConfig) -> dict[str, str]:
         args.num_processes = args.num_processes or config.nodes * (
             config.gpus_per_node or config.processes_per_node
         )
-    # It would test the port.
+    # Otherwise accelerate would test whether the user's port is free.
     args.main_process_ip = "127.0.0.1"
     args.main_process_port = 0
     args.machine_rank = 0
-    ACCELERATE_SETTINGS.replace(
-        tool,
-        simple_launcher=lambda args: found.update(tool.prepare_simple_launcher_cmd_env(args)[1]),
-        multi_gpu_launcher=lambda args: found.update(tool.prepare_multi_gpu_env(args)),
-        deepspeed_launcher=lambda args: found.update(tool.prepare_deepspeed_cmd_env(args)[1]),
-        **dict.fromkeys(
-            ("tpu_launcher", "tpu_pod_launcher", "sagemaker_launcher"), lambda *_: None
-        ),
-    )
-    tool.launch_command(args)
-    if not found:
+    variables = _capture_launch_environment(tool, args)
+    if not variables:
         raise BadCommand(
             f"{ACCELERATE} asks for TPUs or SageMaker, but KeepStep runs ranks on its own nodes; "
             "remove that setting"
@@ -137,29 +129,50 @@ def _variables(launch: LaunchCommand, config: LauncherConfig) -> dict[str, str]:
     _check_devices(args, config.gpus_per_node)
     return {
         name: value
-        for name, value in found.items()
-        if before.get(name) != value and not name.startswith(_OURS)
+        for name, value in variables.items()
+        if environment_before.get(name) != value and not name.startswith(_SET_BY_KEEPSTEP)
     }
+
+
+def _capture_launch_environment(tool: Any, args: Any) -> dict[str, str]:
+    """Run accelerate's launch command, and return the environment that it would give its ranks.
+
+    ``tool`` is its module, whose functions that start processes we replace. The result is empty for
+    TPUs and SageMaker.
+    """
+    env: dict[str, str] = {}
+    # The functions named "cmd_env" return (command, environment).
+    ACCELERATE_SETTINGS.replace(
+        tool,
+        simple_launcher=lambda args: env.update(tool.prepare_simple_launcher_cmd_env(args)[1]),
+        multi_gpu_launcher=lambda args: env.update(tool.prepare_multi_gpu_env(args)),
+        deepspeed_launcher=lambda args: env.update(tool.prepare_deepspeed_cmd_env(args)[1]),
+        **dict.fromkeys(
+            ("tpu_launcher", "tpu_pod_launcher", "sagemaker_launcher"), lambda *_: None
+        ),
+    )
+    tool.launch_command(args)
+    return env
 
 
 def _check_devices(args: Any, gpus: int) -> None:
     """Raise BadCommand for a setting that would silently have no effect."""
-    picked = [
+    gpu_filters = [
         getattr(args, f"deepspeed_{kind}_filter", None) for kind in ("inclusion", "exclusion")
     ]
-    if any(picked) or args.gpu_ids not in (None, "all", ",".join(map(str, range(gpus)))):
+    all_gpu_ids = ",".join(map(str, range(gpus)))
+    if any(gpu_filters) or args.gpu_ids not in (None, "all", all_gpu_ids):
         raise BadCommand(
             f"{ACCELERATE} picks GPUs, but KeepStep assigns them; "
             "remove gpu_ids and filters, and set resources.gpus_per_node"
         )
-    if (
-        os.environ.get("OMP_NUM_THREADS", threads := str(args.num_cpu_threads_per_process))
-        != threads
-    ):
+    threads = str(args.num_cpu_threads_per_process)
+    if os.environ.get("OMP_NUM_THREADS", threads) != threads:
         raise BadCommand(
             "KeepStep cannot apply num_cpu_threads_per_process; "
             f"set `env: {{OMP_NUM_THREADS: {threads}}}` instead"
         )
+    # The remaining checks are for a job without GPUs, which KeepStep makes accelerate run on CPUs.
     if gpus or args.cpu or os.environ.get("ACCELERATE_USE_CPU", "").lower() == "false":
         return
     if args.use_fsdp:

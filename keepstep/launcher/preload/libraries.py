@@ -47,7 +47,7 @@ HARMLESS = {
     "XLA_FLAGS",
 }
 # Prefixes of the variables that only ranks get.
-OF_RANKS = (
+RANK_VARIABLE_PREFIXES = (
     "RANK",
     "WORLD_SIZE",
     "LOCAL_RANK",
@@ -79,7 +79,7 @@ GENERATORS = {
 NOT_INHERITED = "which a fork cannot inherit"
 # By preloaded name: the variables that its import has read in this process.
 READS: dict[str, set[str]] = {}
-_SECRET = (
+_SECRET_READ_TEMPLATE = (
     "{} reads the secret {} at import; if it holds no password, move it from `secrets` to `env`"
 )
 
@@ -96,81 +96,92 @@ def find_libraries(
 ) -> list[str]:
     """Return the dotted names to preload, in the program's order.
 
-    ``loaded``: names of the launcher's modules. ``implied``: modules that the program's libraries
-    import later.
+    The list ends where the program does something that could change a later import. ``loaded``:
+    names of the launcher's modules. ``implied``: modules that the program's libraries import later.
     """
-    known = {name for framework, names in KNOWN.items() if framework in loaded for name in names}
-    if not known:
+    preloadable = {
+        name for framework, names in KNOWN.items() if framework in loaded for name in names
+    }
+    if not preloadable:
         return []
-    found: list[str] = []
-    late: list[str] = []
+    top_level_imports: list[str] = []
+    late_imports: list[str] = []
     folders = program_folders(program, environment)
-    acts = list(ImportScan(folders).read_program(program))
-    # The module itself must not run here, so we take what it imports.
-    if not acts and (file := _installed_module(program, known)):
-        found = [_library(program.argv[0])]
-        acts = list(ImportScan(folders).read_file(file))
-    for kind, name, value, _, _ in acts:
+    actions = list(ImportScan(folders).read_program(program))
+    # With `python -m library.tool`, that module must not run here, so we take what it imports.
+    if not actions and (file := _find_installed_main_file(program, preloadable)):
+        top_level_imports = [_library_of(program.argv[0])]
+        actions = list(ImportScan(folders).read_file(file))
+    for kind, name, value, _, _ in actions:
         if kind in IMPORTS and name not in PATCH_LATER_IMPORTS:
-            if _library(str(value)) in known:
-                (late if kind == "late import" else found).append(str(value))
-        elif name not in HARMLESS and not (
-            name in environment and (kind == "default" or environment[name] == value)
-        ):
-            return list(dict.fromkeys(found))
-    # Else we have not read the code that trains.
-    return list(dict.fromkeys([*found, *late, *(implied if found or late else ())]))
+            module = str(value)
+            if _library_of(module) in preloadable:
+                imports = late_imports if kind == "late import" else top_level_imports
+                imports.append(module)
+            continue
+        keeps_value = name in environment and (kind == "default" or environment[name] == value)
+        if name not in HARMLESS and not keeps_value:
+            # This may change all later imports, and those inside functions.
+            return list(dict.fromkeys(top_level_imports))
+    names = top_level_imports + late_imports
+    if names:  # otherwise we have not read the code that trains
+        names += implied
+    return list(dict.fromkeys(names))
 
 
-def _installed_module(program: PythonProgram, known: Collection[str]) -> Path | None:
-    """Return the file that ``python -m`` runs, if it belongs to a known library."""
-    package, *rest = program.argv[0].split(".")
-    if program.kind != "module" or package not in known or not (spec := find_spec(package)):
+def _find_installed_main_file(program: PythonProgram, libraries: Collection[str]) -> Path | None:
+    """Return the file that ``python -m`` runs, if it belongs to one of ``libraries``."""
+    package, *submodules = program.argv[0].split(".")
+    if program.kind != "module" or package not in libraries:
         return None
-    paths = (Path(folder, *rest) for folder in spec.submodule_search_locations or ())
-    return next(
-        (
-            file
-            for path in paths
-            for file in (path / "__main__.py", path.with_suffix(".py"))
-            if file.is_file()
-        ),
-        None,
-    )
+    spec = find_spec(package)
+    if spec is None:
+        return None
+    for folder in spec.submodule_search_locations or ():
+        path = Path(folder, *submodules)
+        for file in (path / "__main__.py", path.with_suffix(".py")):
+            if file.is_file():
+                return file
+    return None
 
 
-def _library(name: str) -> str:
-    return ".".join(name.split(".")[: 2 if name.startswith("keepstep.") else 1])
+def _library_of(name: str) -> str:
+    """Return the top-level package of a dotted name. Each ``keepstep.X`` is its own library."""
+    depth = 2 if name.startswith("keepstep.") else 1
+    return ".".join(name.split(".")[:depth])
 
 
 def preload_libraries(
     program: PythonProgram, names: Sequence[str], secrets: Collection[str], careful: bool
 ) -> dict[str, str]:
-    """Import the result of ``find_libraries``.
+    """Import ``names``, the result of ``find_libraries``, and return the libraries left out.
 
-    Return those that are left to the ranks, each with the reason. Raises UnsafeImportError.
-
-    ``secrets``: names of the job's secrets. ``careful``: try each library in a fork first.
+    Each has the reason why the ranks must import it themselves. ``secrets``: names of the job's
+    secrets. ``careful``: try each library in a fork first. Raises UnsafeImportError if an import
+    has made this process unfit for forking.
     """
-    left: dict[str, str] = {}
+    left_to_ranks: dict[str, str] = {}
     sys.argv = list(program.argv)  # torchtitan, for one, takes its arguments at import
     for library, group in chain(
-        groupby(names, _library), groupby(_find_deferred_imports(), _library)
+        groupby(names, _library_of), groupby(_find_deferred_imports(), _library_of)
     ):
-        if library in left or find_spec(library) is None:  # the program may not need it
+        if library in left_to_ranks or find_spec(library) is None:  # the program may not need it
             continue
         # Otherwise torch.cuda.is_available() breaks CUDA in forks.
         os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
-        load = partial(_load, list(group), program_folders(program, os.environ), secrets)
+        load = partial(
+            _import_and_check, list(group), program_folders(program, os.environ), secrets
+        )
         if careful and (reason := call_in_fork(load, "it crashes or hangs in the launcher")):
-            left[library] = reason
+            left_to_ranks[library] = reason
         elif reason := load():
             raise UnsafeImportError(f"{library} cannot be preloaded: {reason}")
+    # Give each fork new seeds for the generators that these imports have created.
     for module, name in GENERATORS.items():
         generator = getattr(sys.modules.get(module), name, None)
         if isinstance(generator, random.Random):
             os.register_at_fork(after_in_child=generator.seed)
-    return left
+    return left_to_ranks
 
 
 def _find_deferred_imports() -> Iterator[str]:
@@ -182,62 +193,67 @@ def _find_deferred_imports() -> Iterator[str]:
         yield DEEPSPEED_PROBE
 
 
-def _load(names: list[str], folders: list[str], secrets: Collection[str]) -> str | None:
-    """Import the names.
+def _import_and_check(names: list[str], folders: list[str], secrets: Collection[str]) -> str | None:
+    """Import ``names``, which belong to one library, and check that forks can inherit it.
 
-    Return what forks would get wrong now, as part of a sentence; None if nothing.
+    Return None if they can, and otherwise the reason as a clause. ``folders`` have the program's
+    own modules.
     """
-    threads = threading.active_count()
-    read: list[tuple[str, set[str]]] = []
+    threads_before = threading.active_count()
+    readers_by_variable: list[tuple[str, set[str]]] = []
     try:
-        for name in (_library(names[0]), *names):
-            with record_environment_reads() as found:
-                _import(name)
-            read += found.items()
-            READS.setdefault(name, set()).update(found)
+        for name in (_library_of(names[0]), *names):
+            with record_environment_reads() as reads:
+                _import_if_present(name)
+            readers_by_variable += reads.items()
+            READS.setdefault(name, set()).update(reads)
     except (Exception, SystemExit) as error:  # a fork would inherit the half-imported library
         return f"it fails with {type(error).__name__} in the launcher"
-    started = find_started_device() or (threading.active_count() > threads and "a thread")
+    started = find_started_device()
+    if not started and threading.active_count() > threads_before:
+        started = "a thread"
     if started:
         return f"it starts {started}, {NOT_INHERITED}"
-    for variable, modules in read:
+    for variable, modules in readers_by_variable:
         if variable in secrets:
-            return _SECRET.format(min(modules), variable)
-        if (
-            variable.startswith(OF_RANKS)
-            and variable not in os.environ
-            and (readers := modules - RANK_READERS.keys())
-        ):
-            return f"{min(readers)} reads {variable} at import, which only ranks have"
+            return _SECRET_READ_TEMPLATE.format(min(modules), variable)
+        only_ranks_have_it = (
+            variable.startswith(RANK_VARIABLE_PREFIXES) and variable not in os.environ
+        )
+        uncorrected_readers = modules - RANK_READERS.keys()  # each rank corrects the others
+        if only_ranks_have_it and uncorrected_readers:
+            return f"{min(uncorrected_readers)} reads {variable} at import, which only ranks have"
     return find_missed_secret(secrets) or find_shadowed_module(folders, sys.modules)
 
 
-def _import(name: str) -> None:
+def _import_if_present(name: str) -> None:
     """Import a module or a name in one, if it exists.
 
     Many libraries load their parts on first use.
     """
     parent, _, last = name.rpartition(".")
     try:
-        __import__(parent, fromlist=[last]) if parent else importlib.import_module(name)
+        if parent:
+            __import__(parent, fromlist=[last])
+        else:
+            importlib.import_module(name)
     except ModuleNotFoundError as error:
-        # Else the program tries a name from another version.
-        if not f"{name}.".startswith(f"{error.name}."):
+        # The program may try a name from another version. Only a missing dependency is an error.
+        is_name_missing = f"{name}.".startswith(f"{error.name}.")
+        if not is_name_missing:
             raise
 
 
 def find_missed_secret(names: Collection[str]) -> str | None:
-    """Return which loaded module would have read one of these secrets, as part of a sentence."""
-    loaded = {prefix: module for prefix, module in SECRET_READERS.items() if module in sys.modules}
-    return next(
-        (
-            _SECRET.format(module, name)
-            for name in names
-            for prefix, module in loaded.items()
-            if name.startswith(prefix)
-        ),
-        None,
-    )
+    """Return a clause if a loaded module would have read one of these secrets at its import.
+
+    Only ranks get the secrets, so that module has missed it.
+    """
+    for name in names:
+        for prefix, module in SECRET_READERS.items():
+            if name.startswith(prefix) and module in sys.modules:
+                return _SECRET_READ_TEMPLATE.format(module, name)
+    return None
 
 
 def set_library_ranks() -> None:

@@ -19,18 +19,20 @@ from keepstep.patches.python import VARIABLE_READS
 T = TypeVar("T")
 FORK_LIMIT_S = 300
 _BATCH = 200  # objects whose references we list at once
-ARGV = "sys.argv"  # among the names of variables
+# Reads of ``sys.argv`` are recorded under these names, beside the names of environment variables.
+ARGV = "sys.argv"
 _SCRIPT = f"{ARGV}[0]"
 _WHOLE_ARGV = f"{ARGV}[:]"
 
 
 def argv_variables(argv: list[str]) -> dict[str, str]:
-    """Return what an import can learn from ``sys.argv``, by the names that
-    ``record_environment_reads`` uses.
+    """Return what an import can learn from ``sys.argv``, in the form of environment variables.
+
+    The names are those that ``record_environment_reads`` records.
     """
-    return {ARGV: repr(argv[1:]), _SCRIPT: repr(argv[:1]), _WHOLE_ARGV: repr(argv)} | {
-        f"{word!r} in {ARGV}": "" for word in argv
-    }
+    slices = {ARGV: repr(argv[1:]), _SCRIPT: repr(argv[:1]), _WHOLE_ARGV: repr(argv)}
+    membership_tests = {f"{word!r} in {ARGV}": "" for word in argv}
+    return slices | membership_tests
 
 
 def call_in_fork(function: Callable[[], T], crashed: str) -> T | str:
@@ -38,7 +40,7 @@ def call_in_fork(function: Callable[[], T], crashed: str) -> T | str:
 
     Return ``crashed`` if there is none.
     """
-    # Unlike a pipe, it needs no wait for what the fork leaves running.
+    # Use a file: with a pipe, we would have to wait for any process that the fork leaves running.
     with _open_memory_file() as file:
         sys.stdout.flush()
         pid = os.fork()
@@ -62,85 +64,99 @@ def _open_memory_file() -> IO[str]:
 
 @contextlib.contextmanager
 def record_environment_reads() -> Iterator[dict[str, set[str]]]:
-    """Yield the names that Python code looks up in ``os.environ``, each with the modules whose
-    import does that.
+    """Record which environment variables Python code looks up during the block.
 
-    ARGV is among them if the code takes arguments from ``sys.argv``.
+    The yielded dict gets each variable's name, with the modules whose import has read it. Reads of
+    ``sys.argv`` appear under the names of ``argv_variables``, without modules.
     """
-    read: dict[str, set[str]] = {}
-    kind: Any = type(os.environ)
-    original = kind.__getitem__
-    copies = set()
+    readers_by_name: dict[str, set[str]] = {}
+    environ_class: Any = type(os.environ)
+    original_getitem = environ_class.__getitem__
+    copy_sites = set()
 
     def keys(environ: Any) -> KeysView[Any]:
         frame = sys._getframe(1)
         # dict(os.environ) gets the keys and all values in one instruction.
-        copies.add((frame.f_code, frame.f_lasti))
+        copy_sites.add((frame.f_code, frame.f_lasti))
         return KeysView(environ)
 
-    def recording(environ: object, name: str | bytes) -> object:
+    def recording_getitem(environ: object, name: str | bytes) -> object:
         frame = sys._getframe(1)
-        # A copy is mostly for a subprocess.
-        if frame.f_code.co_name != "__iter__" and (frame.f_code, frame.f_lasti) not in copies:
+        # Copying all variables does not count as a read, because a copy is mostly for a subprocess.
+        is_copying = (
+            frame.f_code.co_name == "__iter__" or (frame.f_code, frame.f_lasti) in copy_sites
+        )
+        if not is_copying:
+            # Attribute the read to the module that is being imported.
             while frame.f_code.co_name != "<module>" and frame.f_back:
                 frame = frame.f_back
-            read.setdefault(os.fsdecode(name), set()).add(frame.f_globals.get("__name__", ""))
-        return original(environ, name)
+            readers_by_name.setdefault(os.fsdecode(name), set()).add(
+                frame.f_globals.get("__name__", "")
+            )
+        return original_getitem(environ, name)
 
-    class Arguments(list[str]):
+    class RecordingArgv(list[str]):
         def __getitem__(self, index: Any) -> Any:
-            read[_SCRIPT if index == 0 else ARGV] = set()
+            readers_by_name[_SCRIPT if index == 0 else ARGV] = set()
             return super().__getitem__(index)
 
         def __contains__(self, word: object) -> bool:
-            read[f"{word!r} in {ARGV}"] = set()
+            readers_by_name[f"{word!r} in {ARGV}"] = set()
             return super().__contains__(word)
 
         def __iter__(self) -> Iterator[str]:
-            read[_WHOLE_ARGV] = set()
+            readers_by_name[_WHOLE_ARGV] = set()
             return super().__iter__()
 
-    VARIABLE_READS.replace(sys, argv=Arguments(sys.argv))
-    arguments = weakref.ref(sys.argv)
+    VARIABLE_READS.replace(sys, argv=RecordingArgv(sys.argv))
+    argv_reference = weakref.ref(sys.argv)
     try:
-        with VARIABLE_READS.replace(kind, __getitem__=recording, keys=keys):
-            yield read
+        with VARIABLE_READS.replace(environ_class, __getitem__=recording_getitem, keys=keys):
+            yield readers_by_name
     finally:
         sys.argv = sys.argv.copy()  # with the import's changes
-        if arguments() is not None:  # a module keeps the list
-            read[_WHOLE_ARGV] = set()
+        if argv_reference() is not None:  # a module keeps the list
+            readers_by_name[_WHOLE_ARGV] = set()
 
 
 def find_classes() -> dict[int, type]:
     """Return all classes, by the id of the dict that has their attributes."""
-    classes = (one for one in gc.get_objects() if issubclass(type(one), type))
-    return {id(attributes): one for one in classes for attributes in gc.get_referents(vars(one))}
+    classes = (item for item in gc.get_objects() if issubclass(type(item), type))
+    return {id(attributes): item for item in classes for attributes in gc.get_referents(vars(item))}
 
 
 def find_path_holders(cwd: str, tmp: str) -> Iterator[tuple[object, list[Any]]]:
-    """Yield each object that refers to paths below these folders, with those paths.
+    """Yield each object in this process that refers to paths in ``cwd`` or ``tmp``, with them.
 
-    They may be part of a text, such as a URL.
+    A path is a PosixPath, or any string that contains one of the folders, such as a URL.
     """
     objects = gc.get_objects()
-    seen = set()
-    whole_paths = [one for one in objects if type(one) is PosixPath]
-    # We replace such a path, not its parts.
-    skipped = set(map(id, (*whole_paths, *gc.get_referents(*whole_paths))))
+    queued_container_ids = set()
+    path_objects = [item for item in objects if type(item) is PosixPath]
+    # The caller replaces a PosixPath as a whole, so skip the strings inside it.
+    skipped_ids = set(map(id, (*path_objects, *gc.get_referents(*path_objects))))
     while batch := objects[-_BATCH:]:
         del objects[-_BATCH:]
-        found = set()
-        for one in gc.get_referents(*batch):
-            kind = type(one)
+        path_ids = set()
+        for item in gc.get_referents(*batch):
+            kind = type(item)
             if kind is str or kind is PosixPath:
-                if cwd in (text := str(one)) or tmp in text:
-                    found.add(id(one))
-            elif (kind is tuple or kind is dict) and not gc.is_tracked(one) and id(one) not in seen:
-                seen.add(id(one))
-                # The collector does not list containers that have only plain values.
-                objects.append(one)
-        for holder in batch if found else ():
-            if id(holder) not in skipped and (
-                paths := [one for one in gc.get_referents(holder) if id(one) in found]
+                text = str(item)
+                if cwd in text or tmp in text:
+                    path_ids.add(id(item))
+            elif (
+                (kind is tuple or kind is dict)
+                and not gc.is_tracked(item)
+                and id(item) not in queued_container_ids
             ):
+                queued_container_ids.add(id(item))
+                # The collector does not list containers that have only plain values.
+                objects.append(item)
+        if not path_ids:
+            continue
+        for holder in batch:
+            if id(holder) in skipped_ids:
+                continue
+            paths = [item for item in gc.get_referents(holder) if id(item) in path_ids]
+            if paths:
                 yield holder, paths

@@ -21,8 +21,9 @@ from keepstep.patches.python import JAX_STARTED, TENSORFLOW_STARTED, TORCH_START
 
 
 def find_started_device(vendors: Iterable[GpuVendor] = VENDORS) -> str | None:
-    """Return what has started, as part of a sentence, such as "the GPU driver"; None if forks can
-    use devices.
+    """Return what this process has started, such as "the GPU driver", or None.
+
+    Forks can use devices only if it is None.
     """
     if any(
         _has_open_file(vendor.runtime_file) if vendor.runtime_file else _driver_answers(vendor)
@@ -38,16 +39,18 @@ def find_started_device(vendors: Iterable[GpuVendor] = VENDORS) -> str | None:
 
 
 def _driver_answers(vendor: GpuVendor) -> bool:
-    """The frameworks' own flags miss a lot.
+    """Return whether the vendor's driver library is loaded and initialized in this process.
 
-    For example, ``torch.cuda.is_available()`` starts the driver, but not ``torch.cuda``.
+    We ask the driver, because the frameworks' own flags miss a lot. For example,
+    ``torch.cuda.is_available()`` starts the driver, but not ``torch.cuda``.
     """
     library, _, function, _ = vendor.driver
     try:
         query = getattr(ctypes.CDLL(library, os.RTLD_NOLOAD), function)
     except (OSError, AttributeError):
         return False
-    return bool(query(ctypes.byref(ctypes.c_int())) == 0)
+    status = query(ctypes.byref(ctypes.c_int()))
+    return bool(status == 0)  # the query fails until the driver is initialized
 
 
 def _has_open_file(file: str) -> bool:
@@ -59,17 +62,19 @@ def _has_open_file(file: str) -> bool:
 
 
 def _torch_has_started(torch: Any) -> bool:
-    """We look for the modules of devices, because ``torch.accelerator`` starts the driver in older
-    versions.
+    """Return whether PyTorch has initialized an accelerator, here or before a fork.
+
+    We ask the modules of the devices, such as ``torch.cuda``, because ``torch.accelerator`` starts
+    the driver in older versions.
     """
-    modules = [
+    device_modules = [
         value
         for value in list(vars(torch).values())
         if "_is_in_bad_fork" in getattr(value, "__dict__", ())
     ]
     return any(
-        getattr(module, flag, bool)()
-        for module in modules
+        getattr(module, flag, lambda: False)()
+        for module in device_modules
         for flag in ("is_initialized", "_is_in_bad_fork")
     )
 

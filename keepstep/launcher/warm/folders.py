@@ -10,7 +10,7 @@ import importlib
 import os
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from itertools import islice
 from pathlib import Path, PosixPath
@@ -22,17 +22,18 @@ from keepstep.launcher.preload.side_effects import find_classes, find_path_holde
 SETTINGS_FILES = (".env*", "*rc")
 PACKAGE_FILES = ("*-info", "*.pth", "*customize", "*customize.py")  # in a folder of the module path
 MODULE_FILES = ("*.py", "*.so", "*/__init__.py")  # libraries remember which optional modules exist
-# That we compare of a file, and of a folder.
+# We compare only so many bytes of a settings file, and so many entries of a folder.
 SETTINGS_BYTES = 2**16
 MOST_SETTINGS = 100
 
 
 class RememberedPaths:
-    """The paths below ``cwd`` and ``tmp`` that Python's objects hold, such as that of torch's
-    compile cache.
+    """The paths below ``cwd`` and ``tmp`` that objects in this process remember from imports.
 
-    ``places``: (dict, list or class, key, path). ``is_movable``: no path below ``cwd`` is in
-    another place, such as a tuple.
+    An example is the path of torch's compile cache. ``move`` rewrites them for another job.
+
+    ``places`` has a (dict, list or class; key; path) for each path that can be rewritten.
+    ``is_movable`` is false if a path below ``cwd`` is held elsewhere, such as in a tuple.
     """
 
     def __init__(self, cwd: str, tmp: str) -> None:
@@ -45,41 +46,36 @@ class RememberedPaths:
         classes = find_classes()
         self.places: list[tuple[Any, Any, str | Path]] = []
         self.is_movable = True
-        # Our own argument, and the keys of the import system's caches.
-        harmless = set(map(id, (cwd, *sys.path)))
+        # These need not move: our own argument, and the keys of the import system's caches.
+        harmless_ids = set(map(id, (cwd, *sys.path)))
         for holder, paths in holders:
             container = (
                 holder if isinstance(holder, dict | list) else getattr(holder, "__dict__", None)
             )
-            items = (
-                enumerate(container)
-                if isinstance(container, list)
-                else container.items()
-                if isinstance(container, dict)
-                else ()
-            )
+            # If the dict holds a class's attributes, ``move`` must write to the class.
             place = classes.get(id(container), container)
-            found = [
+            writable_places = [
                 (place, key, value)
-                for key, value in items
+                for key, value in _iter_items(container)
                 if type(value) in (str, PosixPath) and value in paths
             ]
-            self.places += found
-            if len(found) < len(paths) and any(
-                cwd in str(path) for path in paths if id(path) not in harmless
+            self.places += writable_places
+            has_unwritable_path = len(writable_places) < len(paths)
+            if has_unwritable_path and any(
+                cwd in str(path) for path in paths if id(path) not in harmless_ids
             ):
                 self.is_movable = False
         self.cwd = cwd
         self.tmp = tmp
-        self._targets = {cwd: cwd, tmp: tmp}
-        self._made = [folder for folder, _, _ in os.walk(tmp)]
+        self._new_by_old_folder = {cwd: cwd, tmp: tmp}
+        self._tmp_subfolders = [folder for folder, _, _ in os.walk(tmp)]
 
     def move(self, cwd: str, tmp: str) -> None:
         """Change all remembered paths, and make the temporary folders that the imports have made.
 
         Raises OSError.
         """
-        self._targets = {self.cwd: cwd, self.tmp: tmp}
+        self._new_by_old_folder = {self.cwd: cwd, self.tmp: tmp}
         for container, key, path in self.places:
             moved = type(path)(self.translate(str(path)))
             if isinstance(container, type):
@@ -87,16 +83,26 @@ class RememberedPaths:
                 setattr(container, key, moved)
             else:
                 container[key] = moved
-        for folder in self._made:
+        for folder in self._tmp_subfolders:
             os.makedirs(self.translate(folder), 0o700, exist_ok=True)
 
     def translate(self, text: str) -> str:
-        """Return ``text`` with the folders of the last ``move``."""
+        """Return ``text`` with the original folders replaced by those of the last ``move``."""
+        # The lookahead skips a longer name that only begins like the folder.
         return re.sub(
             rf"({re.escape(self.tmp)}|{re.escape(self.cwd)})(?![\w.-])",
-            lambda match: self._targets[match[0]],
+            lambda match: self._new_by_old_folder[match[0]],
             text,
         )
+
+
+def _iter_items(container: object) -> Iterable[tuple[Any, Any]]:
+    """Return the (index, value) pairs of a list, the items of a dict, or nothing."""
+    if isinstance(container, list):
+        return enumerate(container)
+    if isinstance(container, dict):
+        return container.items()
+    return ()
 
 
 def is_below(path: str, folder: str) -> bool:
@@ -104,7 +110,7 @@ def is_below(path: str, folder: str) -> bool:
 
 
 def list_packages(path: list[str]) -> set[str]:
-    """Return what shows that something is installed in these folders."""
+    """Return the entries in these folders that show an installation, such as ``*.dist-info``."""
     return {
         str(entry)
         for folder in path
@@ -114,34 +120,38 @@ def list_packages(path: list[str]) -> set[str]:
 
 
 def describe_current_folder() -> set[str]:
-    """Return what an import may find in the current folder, without that folder's name.
+    """Describe what an import may find in the current folder: settings, packages and modules.
 
-    Raises OSError.
+    The result lacks the folder's name, so that it can be compared between jobs. Raises OSError.
     """
-    files = [file for pattern in SETTINGS_FILES for file in Path().glob(pattern) if file.is_file()]
-    own_path = [
+    settings_files = [
+        file for pattern in SETTINGS_FILES for file in Path().glob(pattern) if file.is_file()
+    ]
+    local_path_entries = [
         os.path.relpath(folder) for folder in sys.path if is_below(str(folder), os.getcwd())
     ]
     modules = {
         str(file)
-        for folder in own_path
+        for folder in local_path_entries
         for pattern in MODULE_FILES
         for file in Path(folder).glob(pattern)
     }
-    return set(map(_describe_file, files)) | list_packages(own_path) | modules
+    return set(map(_describe_file, settings_files)) | list_packages(local_path_entries) | modules
 
 
 def describe_relative_paths(env: Mapping[str, str]) -> dict[str, str]:
-    """Return what each variable leads to if it is a relative path, which may be something else in
-    another job's folder.
+    """Describe what each variable would lead to as a relative path from the current folder.
+
+    The same value may lead to something else in another job's folder. For a target outside the
+    folder, the description is its path. For one inside, it has the sizes and hashes of its files.
     """
-    found = {}
+    descriptions = {}
     for name, value in env.items():
         if not value or os.path.isabs(value):
             continue
         target = os.path.realpath(value)
         if not is_below(target, os.getcwd()):
-            found[name] = target
+            descriptions[name] = target
             continue
         with contextlib.suppress(OSError):
             paths = (
@@ -151,8 +161,8 @@ def describe_relative_paths(env: Mapping[str, str]) -> dict[str, str]:
             )
             files = sorted(filter(os.path.isfile, paths))
             if files:
-                found[name] = " ".join(map(_describe_file, files))
-    return found
+                descriptions[name] = " ".join(map(_describe_file, files))
+    return descriptions
 
 
 def _describe_file(file: Path) -> str:

@@ -18,6 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from keepstep.command.import_scan import ImportScan, parse_import_actions
 from keepstep.frameworks.registry import FRAMEWORKS
@@ -81,65 +82,81 @@ class ImportInputs:
 
     libraries: list[str]
     environment: dict[str, str]
-    arguments: dict[str, str]
+    arguments: dict[str, str]  # from ``argv_variables``
     secrets: set[str]
-    folder: set[str]
-    relative_paths: dict[str, str]
+    folder: set[str]  # from ``describe_current_folder``
+    relative_paths: dict[str, str]  # from ``describe_relative_paths``
     command: list[str]
 
 
-class WarmImports:
-    """Imports ``framework``. Raises ImportError. Call ``seal`` before the first fork.
+class _FileStamp(NamedTuple):
+    """What shows whether a file has changed."""
 
-    ``read``: the variables that the imports read. ``first_job``: the one for which it has imported,
-    if any, with the result ``ready``.
+    modified_ns: int
+    size: int
+    inode: int
+
+
+class WarmImports:
+    """A warm launcher's imports, with a record of all that they depend on.
+
+    The constructor imports ``framework``, and raises ImportError. ``add_libraries`` may add those
+    of one job, the ``first_job``, with the result ``ready``. Call ``seal`` before the first fork.
+    In a fork, ``accept_job`` then adapts the imports to another job, or refuses it.
+
+    ``read`` has the variables that the imports have read. "Exports" are those that they have set
+    or removed.
     """
 
     def __init__(self, framework: str) -> None:
         self._framework = framework
-        self._began = time.time_ns()
+        self._import_began_ns = time.time_ns()
         self._environment = dict(os.environ)
-        self._proc_environment = _locate_proc_environment()
-        self._path = [folder for folder in sys.path if not is_below(folder, os.getcwd())]
-        self._packages = list_packages(self._path)
-        self._files: dict[str, tuple[int, int, int] | None] = {}
+        self._proc_environment_address = _locate_proc_environment()
+        self._installed_path = [folder for folder in sys.path if not is_below(folder, os.getcwd())]
+        self._packages = list_packages(self._installed_path)
+        self._file_stamps: dict[str, _FileStamp | None] = {}
         with _recording_exports() as self._exports, record_environment_reads() as read:
             problem = preload_framework(framework)
             if problem is not None:
                 raise ImportError(problem)
         self.read = set(read)
-        self._frameworks = KNOWN.keys() & sys.modules.keys()  # a library may bring another one
+        # Note them now, because a library may import another framework later.
+        self._loaded_frameworks = KNOWN.keys() & sys.modules.keys()
         self.first_job: ImportInputs | None = None
         self.ready: Ready | None = None
 
     def add_libraries(self, env: Mapping[str, str], config: LauncherConfig, careful: bool) -> None:
-        """Import a job's libraries.
+        """Import the libraries of a job, which becomes ``first_job``.
 
-        This process has its folder and the variables ``env``. Raises ForkRefusedError and
-        UnsafeImportError.
+        This process must already have the job's folder and its variables, ``env``. Raises
+        ForkRefusedError and UnsafeImportError.
         """
-        self._environment, self._began = dict(env), time.time_ns()
+        self._environment = dict(env)
+        self._import_began_ns = time.time_ns()
+        # What differs from the job's variables by now was set by the framework's import.
         changed = {name for name, _ in os.environ.items() ^ env.items()}
         self._exports = {name: os.environ.get(name) for name in {*self._exports, *changed}}
-        self.first_job = self._read_inputs(config)
-        missing = [
+        self.first_job = self._collect_import_inputs(config)
+        possible_new_folders = [
             value for value in env.values() if not os.path.isabs(value) and not os.path.isdir(value)
         ]
         with _recording_exports() as self._library_exports:
             self.ready = load_libraries(config, careful)
         if self.ready.cold != find_cold_reason(config):
             raise ForkRefusedError(self.ready.cold)
-        # Such as a relative TRITON_CACHE_DIR.
-        self._made_folders = list(filter(os.path.isdir, missing))
+        # Remember the folders that the imports have created, such as a relative TRITON_CACHE_DIR.
+        self._made_folders = list(filter(os.path.isdir, possible_new_folders))
         self.read = self.read.union(*READS.values())
         parse_import_actions.cache_clear()
 
-    def _read_inputs(self, config: LauncherConfig) -> ImportInputs:
+    def _collect_import_inputs(self, config: LauncherConfig) -> ImportInputs:
+        """Apply the job's launch settings, and return what its imports would depend on here."""
         problem = apply_launch(config)
         if problem:
             raise ForkRefusedError(problem)
         program = parse_job_program(config)
-        libraries = find_job_libraries(config, self._frameworks)
+        libraries = find_job_libraries(config, self._loaded_frameworks)
         arguments = argv_variables(program.argv if program and libraries else [])
         folder = describe_current_folder()
         relative_paths = describe_relative_paths(os.environ)
@@ -154,53 +171,59 @@ class WarmImports:
         )
 
     def seal(self, tmp: str) -> None:
-        """Record the files and paths that the imports depend on."""
-        self._paths = paths = RememberedPaths(os.getcwd(), tmp)
-        records = (
-            self._environment,
-            self._exports,
-            *((self.first_job.environment, self._library_exports) if self.first_job else ()),
-        )
-        paths.places = [
-            place for place in paths.places if not any(place[0] is record for record in records)
+        """Record the paths, variables and files that the imports depend on. ``tmp``: our TMPDIR."""
+        self._paths = RememberedPaths(os.getcwd(), tmp)
+        # Our own records hold paths too, but must keep their original values.
+        records: list[object] = [self._environment, self._exports]
+        if self.first_job:
+            records += [self.first_job.environment, self._library_exports]
+        self._paths.places = [
+            (container, key, path)
+            for container, key, path in self._paths.places
+            if not any(container is record for record in records)
         ]
-        names = (
-            self.first_job.environment.keys() - {MARKS_VARIABLE, CONTAINER_VARIABLES}
-            if self.first_job
-            else set()
-        )
-        # A library keeps a copy of the variables.
-        if any(key == _TRACER for _, key, _ in paths.places):
-            self.read |= names
-        if names and (hook := _read_own_site_hook()) is not None:
-            self.read |= {
-                name for name in names if not name.startswith("KEEPSTEP_") or name in hook
-            }
-        libraries = _libraries()
+        self._add_unobserved_reads()
+        native_libraries = _list_native_libraries()
         loaded = {
             getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())
-        } | libraries
+        } | native_libraries
         files = [
             file
             for file in loaded
             if isinstance(file, str) and os.path.isabs(file) and not is_below(file, tmp)
         ]
-        self._files = {file: _stamp(file) for file in files} | self._files
-        self._torn = any(
-            stamp and self._began <= stamp[0] <= time.time_ns() for stamp in self._files.values()
+        # Stamps from an earlier call win, because they describe what was loaded then.
+        self._file_stamps = {file: _file_stamp(file) for file in files} | self._file_stamps
+        self._changed_during_import = any(
+            stamp and self._import_began_ns <= stamp.modified_ns <= time.time_ns()
+            for stamp in self._file_stamps.values()
         )
-        self._thread_setters = [] if self.first_job else _thread_setters(libraries)
-        opened = map(os.path.realpath, Path("/proc/self/fd").iterdir())
-        self.holds_job_files = any(is_below(file, paths.cwd) for file in (*files, *opened))
+        self._thread_setters = [] if self.first_job else _thread_setters(native_libraries)
+        open_files = map(os.path.realpath, Path("/proc/self/fd").iterdir())
+        self.holds_job_files = any(
+            is_below(file, self._paths.cwd) for file in (*files, *open_files)
+        )
+
+    def _add_unobserved_reads(self) -> None:
+        """Count the first job's variables as read if code may have read them without our notice."""
+        if not self.first_job:
+            return
+        names = self.first_job.environment.keys() - {MARKS_VARIABLE, CONTAINER_VARIABLES}
+        library_keeps_copy = any(key == _TRACER for _, key, _ in self._paths.places)
+        if library_keeps_copy:
+            self.read |= names
+        if names and (hook_source := _read_own_site_hook()) is not None:
+            # It ran before we could watch. Of our own variables, only those that it names count.
+            self.read |= {
+                name for name in names if not name.startswith("KEEPSTEP_") or name in hook_source
+            }
 
     def outdated(self) -> bool:
-        """Return whether a package was installed or removed, or a loaded file has changed, since
-        the import began.
-        """
+        """Return whether packages or loaded files have changed since the import began."""
         return (
-            self._torn
-            or list_packages(self._path) != self._packages
-            or any(_stamp(file) != was for file, was in self._files.items())
+            self._changed_during_import
+            or list_packages(self._installed_path) != self._packages
+            or any(_file_stamp(file) != old_stamp for file, old_stamp in self._file_stamps.items())
         )
 
     def accept_job(self, env: Mapping[str, str], config: LauncherConfig) -> None:
@@ -209,36 +232,49 @@ class WarmImports:
         Raises ForkRefusedError and OSError.
         """
         self.enter(env, config.cwd)
-        if self.first_job is None or self.ready is None:
+        if self.first_job is None or self.ready is None:  # only the framework was imported
             reason = find_refusal_reason(env, self._environment, self.read)
             if reason:
                 raise ForkRefusedError(reason)
             return
-        depends_on_code = any(
+        # A library that starts a device or a thread does so for every job. Any other reason to
+        # leave one to the ranks may come from the first job's code.
+        depends_on_job_code = any(
             not reason.endswith(NOT_INHERITED) for reason in self.ready.left_to_ranks.values()
         )
-        # Then those paths must not move.
-        names_folder = any(self._paths.cwd in text for text in (*env.values(), *config.command))
+        # If this job names the first job's folder, the paths in it must not move.
+        names_first_folder = any(
+            self._paths.cwd in text for text in (*env.values(), *config.command)
+        )
         if os.getcwd() != self._paths.cwd and (
-            self.holds_job_files or depends_on_code or names_folder or not self._paths.is_movable
+            self.holds_job_files
+            or depends_on_job_code
+            or names_first_folder
+            or not self._paths.is_movable
         ):
             raise ForkRefusedError("the imports depend on the folder of another job")
-        of_script = _names_in_script(config) | find_argument_variables(
+        script_variables = _quoted_names_in_script(config) | find_argument_variables(
             env, self._environment, config.command, self.first_job.command
         )
-        self._compare_variables(env, self._environment, of_script)
-        self._compare_inputs(self._read_inputs(config), self.first_job, of_script)
-        self._export(self._library_exports)
+        self._compare_variables(env, self._environment, script_variables)
+        self._compare_inputs(self._collect_import_inputs(config), self.first_job, script_variables)
+        self._apply_exports(self._library_exports)
         if find_cold_reason(config) != self.ready.cold:
             raise ForkRefusedError("the script would notice the imports of another job")
         for folder in self._made_folders:
             os.makedirs(folder, exist_ok=True)
 
-    def _compare_inputs(self, job: ImportInputs, first: ImportInputs, of_script: set[str]) -> None:
-        if (job.libraries, job.secrets, job.folder) != (
-            first.libraries,
-            first.secrets,
-            first.folder,
+    def _compare_inputs(
+        self, job: ImportInputs, first: ImportInputs, script_variables: set[str]
+    ) -> None:
+        """Raise ForkRefusedError if ``job`` differs from ``first`` in what the imports depend on.
+
+        ``script_variables`` are meant for the script, and may differ.
+        """
+        if (
+            job.libraries != first.libraries
+            or job.secrets != first.secrets
+            or job.folder != first.folder
         ):
             raise ForkRefusedError("the job has other imports, secrets or settings files")
         if any(name in self.read for name, _ in job.arguments.items() ^ first.arguments.items()):
@@ -251,31 +287,36 @@ class WarmImports:
         exported = {
             name: job.environment[name] for name in self._exports if name in job.environment
         }
-        # Now with the settings of `accelerate launch`.
-        self._compare_variables(job.environment, first.environment | exported, of_script)
+        # Compare the variables again, because they now include the settings of `accelerate launch`.
+        self._compare_variables(job.environment, first.environment | exported, script_variables)
 
     def _compare_variables(
-        self, job: Mapping[str, str], first: dict[str, str], of_script: set[str]
+        self, job: Mapping[str, str], first: dict[str, str], script_variables: set[str]
     ) -> None:
+        """Raise ForkRefusedError if the imports may depend on a variable that differs."""
         if "PYTHONPATH" in first:  # ``sys.path`` has moved too
             first = first | {"PYTHONPATH": self._paths.translate(first["PYTHONPATH"])}
         if first.get("HOME") == self._paths.tmp:  # as in a container
             first = first | {"HOME": self._paths.translate(first["HOME"])}
-        names = find_differing_variables(job, first, self.read, of_script)
+        names = find_differing_variables(job, first, self.read, script_variables)
         if names:
             raise ForkRefusedError(f"the imports have seen another {', '.join(names[:5])}")
 
     def enter(self, env: Mapping[str, str], cwd: str) -> None:
-        """In a fork, take these variables and folders. Raises OSError."""
+        """In a fork, switch to a job's variables and folders, and move the remembered paths there.
+
+        Raises OSError.
+        """
         os.chdir(cwd)
         os.environ.clear()
         os.environ.update(env)
-        tempfile.tempdir = None
+        tempfile.tempdir = None  # so that ``gettempdir`` reads the new variables
         self._paths.move(os.getcwd(), tempfile.gettempdir())
         tempfile.tempdir = None  # a script may still choose another
-        self._export(self._exports)
+        self._apply_exports(self._exports)
 
-    def _export(self, exports: Mapping[str, str | None]) -> None:
+    def _apply_exports(self, exports: Mapping[str, str | None]) -> None:
+        """Repeat the imports' changes to the environment, with the paths of the current job."""
         for name, value in exports.items():
             if value is None:
                 os.environ.pop(name, None)
@@ -283,52 +324,50 @@ class WarmImports:
                 os.environ[name] = self._paths.translate(value)
 
     def show_marks(self, env: Mapping[str, str]) -> None:
-        """Show KeepStep's variables in /proc, where sweeps look for a job's processes, and erase
-        those of another job.
+        """Make /proc/self/environ show this job's KEEPSTEP_ variables, and erase another job's.
 
-        Raises OSError.
+        Cleanup sweeps find a job's processes by these marks. /proc shows the memory that held the
+        environment at the last exec, so we overwrite that. Raises OSError.
         """
         marks = b"".join(
             os.fsencode(f"\0{name}={value}")
             for name, value in env.items()
             if name.startswith("KEEPSTEP_")
         )
-        address = self._proc_environment
+        address = self._proc_environment_address
         for entry in Path("/proc/self/environ").read_bytes().split(b"\0"):
             name, _, value = os.fsdecode(entry).partition("=")
-            if name == MARKS_VARIABLE:
+            if name == MARKS_VARIABLE:  # its value is the space that is reserved for the marks
                 ctypes.memmove(address + len(name) + 1, marks.rjust(MARKS_CAPACITY), MARKS_CAPACITY)
             elif env.get(name) != value and name not in MAY_DIFFER:
-                # Readers stop at an empty entry.
+                # Write a dummy variable, because readers stop at an empty entry.
                 ctypes.memmove(address, b"_=".ljust(len(entry)), len(entry))
             address += len(entry) + 1
         if marks not in Path("/proc/self/environ").read_bytes():
             raise OSError("/proc does not show the job's marks")
 
     def renew(self) -> None:
-        """In a fork, size the thread pools, and draw the random values that no two jobs
-        may share.
-        """
-        # The import had one.
-        for name, setter in self._thread_setters if os.environ.get(THREADS) != "1" else ():
-            threads = int(os.environ[THREADS])
-            setter(min(threads, len(os.sched_getaffinity(0))) if name in _OPENBLAS else threads)
+        """In a fork, size the thread pools, and draw the random values that jobs must not share."""
+        if os.environ.get(THREADS) != "1":  # the import ran with one thread
+            for name, setter in self._thread_setters:
+                threads = int(os.environ[THREADS])
+                if name in _OPENBLAS:
+                    threads = min(threads, len(os.sched_getaffinity(0)))
+                setter(threads)
         for module in sys.modules.keys() & {"multiprocessing", "multiprocess"}:
             sys.modules[module].current_process().authkey = os.urandom(32)
-        if (
-            self.first_job is None
-            and (after_fork := FRAMEWORKS[self._framework].after_fork) is not None
-        ):
-            pkgutil.resolve_name(after_fork)()
+        if self.first_job is None:
+            after_fork = FRAMEWORKS[self._framework].after_fork
+            if after_fork is not None:
+                pkgutil.resolve_name(after_fork)()
 
 
-def _names_in_script(config: LauncherConfig) -> set[str]:
+def _quoted_names_in_script(config: LauncherConfig) -> set[str]:
+    """Return the quoted words in the job's program, which include the variables that it reads."""
     program = parse_job_program(config)
-    return (
-        set()
-        if program is None
-        else ImportScan(program_folders(program, os.environ)).find_quoted_names(program)
-    )
+    if program is None:
+        return set()
+    return ImportScan(program_folders(program, os.environ)).find_quoted_names(program)
 
 
 @contextlib.contextmanager
@@ -339,6 +378,8 @@ def _recording_exports() -> Iterator[dict[str, str | None]]:
     """
     exports: dict[str, str | None] = {}
     before = dict(os.environ)
+    # Its value is a path that ``RememberedPaths`` looks for, so a library's copy of the environment
+    # shows up there.
     os.environ[_TRACER] = os.environ["TMPDIR"]
     yield exports
     os.environ.pop(_TRACER, None)
@@ -354,13 +395,16 @@ def initial_environment() -> dict[str, str]:
 
 
 def _read_own_site_hook() -> str | None:
-    """Return the code that PYTHONPATH has brought, and that ran before we could watch it."""
+    """Return the source of a ``sitecustomize`` module from PYTHONPATH, or None if there is none.
+
+    Such a module has run before we could watch which variables it reads.
+    """
     file = getattr(sys.modules.get("sitecustomize"), "__file__", None) or ""
-    is_own = any(
+    is_on_pythonpath = any(
         is_below(file, os.path.abspath(folder))
         for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep)
     )
-    return Path(file).read_text(errors="replace") if is_own else None
+    return Path(file).read_text(errors="replace") if is_on_pythonpath else None
 
 
 def _locate_proc_environment() -> int:
@@ -369,36 +413,42 @@ def _locate_proc_environment() -> int:
     getenv.restype = ctypes.c_void_p
     shown = Path("/proc/self/environ").read_bytes()
     key = f"{MARKS_VARIABLE}=".encode()
+    # ``getenv`` points to one variable's value inside that memory. Subtract its offset.
     start = int(getenv(MARKS_VARIABLE.encode())) - shown.index(key) - len(key)
     if ctypes.string_at(start, len(shown)) != shown:
         raise OSError("a site hook has moved the environment")
     return start
 
 
-def _stamp(file: str) -> tuple[int, int, int] | None:
+def _file_stamp(file: str) -> _FileStamp | None:
     try:
         info = os.stat(file)
     except OSError:
         return None
-    return info.st_mtime_ns, info.st_size, info.st_ino
+    return _FileStamp(info.st_mtime_ns, info.st_size, info.st_ino)
 
 
-def _libraries() -> set[str]:
+def _list_native_libraries() -> set[str]:
     """Return the files of all loaded native code."""
+    # Each line is: addresses, permissions, offset, device, inode, path.
     mappings = (line.split(maxsplit=5) for line in Path("/proc/self/maps").read_text().splitlines())
     return {fields[-1] for fields in mappings if "x" in fields[1] and fields[-1].startswith("/")}
 
 
 def _thread_setters(libraries: set[str]) -> list[tuple[str, Callable[[int], None]]]:
-    found = {}
+    """Return (name, C function) for each function in ``libraries`` that sizes a thread pool.
+
+    Leave out those whose library has a variable of its own set, which it prefers.
+    """
+    # Use the address as the key, because a library also shows the functions of its dependencies.
+    by_address = {}
     for file in libraries:
         with contextlib.suppress(OSError):
             library = ctypes.CDLL(file, os.RTLD_NOLOAD)
-            for name, preferred in THREAD_SETTERS.items():
-                if (
-                    preferred not in os.environ
-                    and (setter := getattr(library, name, None)) is not None
-                ):
-                    # A library also shows those of its dependencies.
-                    found[ctypes.cast(setter, ctypes.c_void_p).value] = name, setter
-    return list(found.values())
+            for name, preferred_variable in THREAD_SETTERS.items():
+                if preferred_variable in os.environ:
+                    continue
+                setter = getattr(library, name, None)
+                if setter is not None:
+                    by_address[ctypes.cast(setter, ctypes.c_void_p).value] = name, setter
+    return list(by_address.values())

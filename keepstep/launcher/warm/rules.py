@@ -40,12 +40,12 @@ READ_BY_LIBRARIES = (
     *NO_GPUS,
 )
 JOB_MARKS = ("KEEPSTEP_GROUP", "KEEPSTEP_AGENT_PID")  # a process with these ends with its job
-# Of a machine's memory, for all warm launchers of a node.
+# All warm launchers of a node may use this share of the machine's memory, or at least these bytes.
 BUDGET_SHARE = 0.1
 LEAST_BUDGET_BYTES = 4 * 2**30
-STUCK_S = 600.0  # for an import
+STUCK_S = 600.0  # an import that takes longer is stuck
 QUIET_CPU_PERCENT = 50
-# In use.
+# These count the memory that is in use.
 AMPLE_MEMORY_PERCENT = 75
 SHORT_MEMORY_PERCENT = 90
 
@@ -68,14 +68,15 @@ def find_refusal_reason(
     different = sorted(
         name for name in {*job, *warm} if job.get(name) != warm.get(name) and name not in MAY_DIFFER
     )
-    early = [name for name in different if name.startswith(READ_EARLY) or name in read]
-    if early:
+    read_at_import = [name for name in different if name.startswith(READ_EARLY) or name in read]
+    if read_at_import:
         return (
-            f"{', '.join(early[:5])} must be set before the import; "
+            f"{', '.join(read_at_import[:5])} must be set before the import; "
             "to start faster, move that from the job's `env` to the nodes"
         )
     threads = job.get(THREADS, "")
-    if not (threads.isascii() and threads.isdecimal() and len(threads) < 5 and int(threads) > 0):
+    is_short_number = threads.isascii() and threads.isdecimal() and len(threads) < 5
+    if not is_short_number or int(threads) == 0:
         return f"{THREADS} is not a single number from 1 to 9999"
     if job.get("PYTHONPATH") and not all(
         folder.startswith("/") for folder in job["PYTHONPATH"].split(":")
@@ -94,18 +95,19 @@ def find_differing_variables(
 ) -> list[str]:
     """Return the variables that keep a job from using what was imported for the ``first`` job.
 
-    We do not see what native code or a subprocess reads. So only our own variables and the values
-    of those ``of_script`` may differ. GPUs and threads count too, because libraries remember them.
+    ``job`` and ``first`` are their environments. ``read`` are the variables that we saw the imports
+    read, but we do not see what native code or a subprocess reads. So only KeepStep's own variables
+    and the values of the script's variables, ``of_script``, may differ. GPUs and threads must be
+    equal too, because libraries remember them.
     """
     different = {name for name, _ in job.items() ^ first.items()} - {"TMPDIR"}
-    explained = {name for name in different if name.startswith("KEEPSTEP_")} | (
-        job.keys() & first.keys() & set(of_script)
-    )
-    unseen = (*READ_EARLY, *READ_BY_LIBRARIES, OPTIONAL_PATCHES_VARIABLE)
+    may_differ = {name for name in different if name.startswith("KEEPSTEP_")}
+    may_differ |= job.keys() & first.keys() & set(of_script)
+    natively_read_prefixes = (*READ_EARLY, *READ_BY_LIBRARIES, OPTIONAL_PATCHES_VARIABLE)
     return sorted(
         name
         for name in different
-        if name in read or name not in explained or name.startswith(unseen)
+        if name in read or name not in may_differ or name.startswith(natively_read_prefixes)
     )
 
 
@@ -115,8 +117,9 @@ def find_argument_variables(
     command: Sequence[str],
     first_command: Sequence[str],
 ) -> set[str]:
-    """Return the variables that change together with an argument, as LR does in a sweep with
-    ``--lr $LR``.
+    """Return the variables whose change between two jobs also shows in an argument of the command.
+
+    An example is LR in a sweep with ``--lr $LR``. ``job`` and ``first`` are their environments.
     """
     changed = [(old, new) for old, new in zip(first_command, command, strict=False) if old != new]
     return {
@@ -133,13 +136,15 @@ def import_environment(job: Mapping[str, str], tmp: str) -> dict[str, str]:
 
 
 def find_unusable_reason(framework: str, read: Collection[str]) -> str | None:
-    """Return why no job can use a warm launcher whose imports have ``read`` these variables; None
-    if jobs can.
+    """Return why no job can use a warm launcher whose imports have ``read`` these variables.
 
-    It sees all GPUs of its node, so a number of GPUs that it remembers would be wrong for a job.
+    Return None if jobs can. The launcher sees all GPUs of its node, so if an import has looked at
+    the visible GPUs, it would remember the wrong ones for a job.
     """
-    name = next((name for name in NO_GPUS if name in read), None)
-    return name and f"a plugin reads {name} while {framework} loads, and each job has other GPUs"
+    for name in NO_GPUS:  # the variables that choose the visible GPUs
+        if name in read:
+            return f"a plugin reads {name} while {framework} loads, and each job has other GPUs"
+    return None
 
 
 @dataclass(frozen=True)
@@ -170,23 +175,25 @@ def choose_launchers_to_end(
     if memory_percent >= SHORT_MEMORY_PERCENT:
         return list(running)
     bytes_left = max(LEAST_BUDGET_BYTES, BUDGET_SHARE * machine_bytes)
-    ended = []
-    used = Counter[int]()
-    for one in running:
-        used[one.uid] += one.resident_bytes
-    # A job awaits an import.
-    for one in sorted(
-        running, key=lambda one: (-used[one.uid], one.importing_s > 0, one.used_at), reverse=True
-    ):
+    to_end = []
+    bytes_by_user = Counter[int]()
+    for launcher in running:
+        bytes_by_user[launcher.uid] += launcher.resident_bytes
+
+    def priority(launcher: WarmLauncherState) -> tuple[int, bool, float]:
+        is_awaited_by_job = launcher.importing_s > 0
+        return -bytes_by_user[launcher.uid], is_awaited_by_job, launcher.used_at
+
+    for launcher in sorted(running, key=priority, reverse=True):
         if (
-            one.framework not in allowed
-            or one.importing_s > STUCK_S
-            or one.resident_bytes > bytes_left
+            launcher.framework not in allowed
+            or launcher.importing_s > STUCK_S
+            or launcher.resident_bytes > bytes_left
         ):
-            ended.append(one)
+            to_end.append(launcher)
         else:
-            bytes_left -= one.resident_bytes
-    return ended
+            bytes_left -= launcher.resident_bytes
+    return to_end
 
 
 def choose_framework_to_warm(
@@ -198,7 +205,7 @@ def choose_framework_to_warm(
 ) -> str | None:
     """Return the framework to import before a job asks for it: one at a time, on an idle machine.
 
-    ``ready``: by running launcher.
+    ``ready`` says for the framework of each running warm launcher whether its import has finished.
     """
     if (
         has_jobs

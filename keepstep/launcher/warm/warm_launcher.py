@@ -65,7 +65,7 @@ from keepstep.protocol.messages import (
 from keepstep.protocol.node_files import write_atomically
 from keepstep.system.process_tree import adopt_orphans, end_orphans, read_process_state
 
-# In its folder.
+# These are files in a warm launcher's folder, its "home".
 LOCK = "lock"
 SOCKET = "socket"
 LOG = "log"
@@ -89,8 +89,10 @@ def short_socket_path(home: Path) -> Iterator[str]:
 
 
 def is_same_user(connection: socket.socket) -> bool:
-    _, uid, _ = struct.unpack(
-        "iII", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+    """Return whether the other end of a Unix socket belongs to this process's user."""
+    ucred = struct.Struct("iII")  # pid, uid, gid
+    _, uid, _ = ucred.unpack(
+        connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, ucred.size)
     )
     return bool(uid == os.geteuid())
 
@@ -116,9 +118,9 @@ def main() -> None:
     config = sys.stdin.buffer.read()
     with open(os.devnull) as nothing:
         os.dup2(nothing.fileno(), 0)
-    by_site_hook = find_preload_problem(framework)  # the fork below would hide it
-    lock, in_use = _detach(home)
-    _give_up_if(by_site_hook, home)
+    site_hook_problem = find_preload_problem(framework)  # check now: after a fork, it is hidden
+    lock_fd, home_in_use_fd = _daemonize_with_lock(home)
+    _give_up_if(site_hook_problem, home)
     with contextlib.suppress(OSError):
         # When memory runs out, it goes before any rank.
         Path("/proc/self/oom_score_adj").write_text("1000")
@@ -130,16 +132,23 @@ def main() -> None:
         _add_libraries(home, imports, initial_environment(), decode_message(config, LauncherConfig))
     else:
         _give_up_if(find_unusable_reason(framework, imports.read), home)
-    _run(home, imports, lock, in_use)
+    _serve_jobs(home, imports, lock_fd, home_in_use_fd)
 
 
-def _run(home: Path, imports: WarmImports, lock: int, in_use: int) -> None:
+def _serve_jobs(home: Path, imports: WarmImports, lock_fd: int, home_in_use_fd: int) -> None:
+    """Wait for agents, and serve each request in a fork.
+
+    That fork usually starts the job's launcher. If the job has libraries, and the request names a
+    home for them, it imports them and becomes another warm launcher instead. The descriptors come
+    from ``_daemonize_with_lock``.
+    """
     imports.seal(str(home / "tmp"))
     os.chdir(home / "work")
     sys.stdout.flush()
     gc.freeze()
-    agent, outdated = _serve(home, imports)
-    os.close(lock)  # this process now serves one job
+    agent, outdated = _fork_per_connection(home, imports)
+    # From here on, this process serves one job.
+    os.close(lock_fd)
     with _refuse_on_error(agent):
         request = decode_message(agent.recv(4 * MESSAGE_BYTES), StartLauncher)
         request = replace(request, env=add_container_variables(request.env))
@@ -148,20 +157,22 @@ def _run(home: Path, imports: WarmImports, lock: int, in_use: int) -> None:
         config = decode_message(Path(request.config).read_bytes(), LauncherConfig)
         imports.accept_job(request.env, config)
     if not (request.home and _has_libraries(config)):
-        return _fork_launcher(agent, imports, request, in_use)
-    os.close(in_use)
+        return _fork_launcher(agent, imports, request, home_in_use_fd)
+    # Become the warm launcher of the job's libraries.
+    os.close(home_in_use_fd)
     home = Path(request.home)
     make_home(home)
-    lock, in_use = _detach(home, agent)
+    lock_fd, home_in_use_fd = _daemonize_with_lock(home, agent)
     _redirect_output(home / LOG)
     env = import_environment(request.env, str(home / "tmp"))
     imports.enter(env, config.cwd)
     imports.renew()
     _add_libraries(home, imports, env, config)
-    return _run(home, imports, lock, in_use)
+    return _serve_jobs(home, imports, lock_fd, home_in_use_fd)
 
 
 def _has_libraries(config: LauncherConfig) -> bool:
+    """Return whether the job has libraries to preload, and its ranks can be forks."""
     with contextlib.suppress(BadCommand):  # the job's launcher reports it
         return bool(find_job_libraries(config, sys.modules)) and find_cold_reason(config) is None
     return False
@@ -170,6 +181,7 @@ def _has_libraries(config: LauncherConfig) -> bool:
 def _add_libraries(
     home: Path, imports: WarmImports, env: dict[str, str], config: LauncherConfig
 ) -> None:
+    """Import a job's libraries, and list them in ``home``. Exit if that fails."""
     try:
         imports.add_libraries(env, config, careful=(home / CAREFUL).exists())
     except UnsafeImportError:
@@ -181,68 +193,74 @@ def _add_libraries(
 
 
 def _fork_launcher(
-    agent: socket.socket, imports: WarmImports, request: StartLauncher, in_use: int
+    agent: socket.socket, imports: WarmImports, request: StartLauncher, home_in_use_fd: int
 ) -> None:
     """Become the job's reaper, and run its launcher in a fork."""
     with _refuse_on_error(agent):
         _redirect_output(Path(request.errors))
         imports.show_marks(request.env)
     adopt_orphans()
-    reaper = os.getpid()
-    launcher = os.fork()
-    if launcher:
-        _reap(agent, launcher)
-    os.close(in_use)
+    reaper_pid = os.getpid()
+    launcher_pid = os.fork()
+    if launcher_pid:
+        _reap(agent, launcher_pid)  # never returns
+    os.close(home_in_use_fd)
     os.setsid()
     imports.renew()
     with agent:
-        _send(agent, LauncherForked(os.getpid(), reaper))
+        _send(agent, LauncherForked(os.getpid(), reaper_pid))
         _, fds, _, _ = socket.recv_fds(agent, 1, 1)
-    if not fds:
+    if not fds:  # the agent has stopped waiting, and has not sent the launcher's socket
         os._exit(0)
     run_launcher(fds[0], Path(request.config), ready=imports.ready)
 
 
 def _give_up_if(reason: str | None, home: Path) -> None:
+    """If there is a reason why no job can use this launcher, leave it in ``home``, and exit."""
     if reason is not None:
         write_atomically(home / UNUSABLE, reason.encode())
         os._exit(0)
 
 
-def _detach(home: Path, agent: socket.socket | None = None) -> tuple[int, int]:
-    """Continue in an orphan that holds the lock.
+def _daemonize_with_lock(home: Path, agent: socket.socket | None = None) -> tuple[int, int]:
+    """Continue in a forked orphan that holds the lock of ``home``. Exit if another one holds it.
 
-    Once any process holds it, the first process tells ``agent`` and exits. Returns the descriptors
-    of that lock and of one that keeps the folder from being removed, which reapers inherit.
+    Once any process holds it, the calling process tells ``agent`` and exits. Return two
+    descriptors: that of the lock, and one that keeps ``home`` from being removed, which reapers
+    inherit.
     """
     wait_end, done_end = os.pipe()
     if os.fork():
         os.close(done_end)
-        os.read(wait_end, 1)
+        os.read(wait_end, 1)  # returns when the child has the lock, or has exited
         if agent is not None:
             _send(agent, LauncherImporting())
         os._exit(0)
     if agent is not None:
         agent.close()
-    in_use = os.open(home, os.O_RDONLY)
-    fcntl.flock(in_use, fcntl.LOCK_SH)
-    lock = os.open(home / LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+    home_in_use_fd = os.open(home, os.O_RDONLY)
+    fcntl.flock(home_in_use_fd, fcntl.LOCK_SH)
+    lock_fd = os.open(home / LOCK, os.O_RDWR | os.O_CREAT, 0o600)
     try:
-        fcntl.lockf(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)  # forks do not inherit this kind of lock
+        # Forks do not inherit this kind of lock.
+        fcntl.lockf(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
         os._exit(0)
     (home / SOCKET).unlink(missing_ok=True)
     os.close(wait_end)
     os.close(done_end)
-    return lock, in_use
+    return lock_fd, home_in_use_fd
 
 
-def _serve(home: Path, imports: WarmImports) -> tuple[socket.socket, bool]:
-    """Fork for each connection.
+def _fork_per_connection(home: Path, imports: WarmImports) -> tuple[socket.socket, bool]:
+    """Listen on the socket in ``home``, and fork for each agent that connects.
 
-    Each fork returns with its connection and whether the imports are outdated. A job's own code
-    must run again for each launcher, so imports that hold some serve only once. Then this process
-    takes the fork's place: if it exited, a container would end the fork as an orphan.
+    Each fork returns with its connection, and whether the imports are outdated. The parent exits
+    when they are, or when its files are gone.
+
+    A job's own code must run again for each launcher, so imports that hold some serve only once.
+    Then this process returns in the fork's place: if it exited, a container would end the fork as
+    an orphan.
     """
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
@@ -253,9 +271,9 @@ def _serve(home: Path, imports: WarmImports) -> tuple[socket.socket, bool]:
             os.rename(f"{path}.new", path)  # its name says that we are ready
         outdated = False
         while not outdated and (home / SOCKET).exists() and (home / LOCK).exists():
-            asked = _wait_for_agent(home, listener)
+            has_connection = _wait_for_agent(home, listener)
             outdated = imports.outdated()
-            if asked:
+            if has_connection:
                 agent, _ = listener.accept()
                 if is_same_user(agent) and (imports.holds_job_files or os.fork() == 0):
                     os.setsid()
@@ -268,7 +286,7 @@ def _serve(home: Path, imports: WarmImports) -> tuple[socket.socket, bool]:
 def _wait_for_agent(home: Path, listener: socket.socket) -> bool:
     """Return whether an agent has connected within PACKAGE_CHECK_S.
 
-    Exit when the last of our nodes has ended.
+    Remove ``home`` and exit once no raylet that uses this launcher is alive.
     """
     deadline = time.monotonic() + PACKAGE_CHECK_S
     while (left_s := deadline - time.monotonic()) > 0:
@@ -282,7 +300,7 @@ def _wait_for_agent(home: Path, listener: socket.socket) -> bool:
         except (AttributeError, OSError):
             watched = []
             left_s = NODE_CHECK_S
-        readable = select.select([listener.fileno(), *watched], [], [], left_s)[0]
+        readable, _, _ = select.select([listener.fileno(), *watched], [], [], left_s)
         for descriptor in watched:
             os.close(descriptor)
         if listener.fileno() in readable:
@@ -296,14 +314,11 @@ def _refuse_on_error(agent: socket.socket) -> Iterator[None]:
     try:
         yield
     except (ForkRefusedError, OSError, ValueError) as error:
-        _send(
-            agent,
-            LauncherRefused(
-                str(error)
-                if isinstance(error, ForkRefusedError)
-                else f"the warm launcher cannot prepare a fork: {error}"
-            ),
-        )
+        if isinstance(error, ForkRefusedError):
+            reason = str(error)
+        else:
+            reason = f"the warm launcher cannot prepare a fork: {error}"
+        _send(agent, LauncherRefused(reason))
         os._exit(0)
 
 
@@ -313,8 +328,9 @@ def _redirect_output(file: Path) -> None:
         os.dup2(output.fileno(), 2)
 
 
-def _reap(agent: socket.socket, launcher: int) -> NoReturn:
-    _, status = os.waitpid(launcher, 0)
+def _reap(agent: socket.socket, launcher_pid: int) -> NoReturn:
+    """Wait for the job's launcher, end its orphans, send the agent its exit code, and exit."""
+    _, status = os.waitpid(launcher_pid, 0)
     end_orphans(())
     _send(agent, LauncherExited(os.waitstatus_to_exitcode(status)))
     os._exit(0)

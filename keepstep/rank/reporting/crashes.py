@@ -29,18 +29,16 @@ _PROXY_METHODS = ("__getattr__", "__getitem__", "__len__")
 
 
 def is_crash(error: BaseException) -> bool:
-    """Return whether a line of KeepStep has failed by itself. In doubt, an error is not ours."""
+    """Return whether an exception shows a bug in KeepStep's own code. In doubt, it does not."""
     if isinstance(error, PatchMismatch):  # its caller should have stepped down
         return True
     frames = traceback.extract_tb(error.__traceback__)
-    if (
-        not frames
-        or not frames[-1].filename.startswith(_PACKAGE)
-        or not isinstance(error, _PROGRAMMING_ERRORS)
-    ):
+    is_raised_in_keepstep = bool(frames) and frames[-1].filename.startswith(_PACKAGE)
+    if not is_raised_in_keepstep or not isinstance(error, _PROGRAMMING_ERRORS):
         return False
     line = frames[-1].line or ""
     is_on_purpose = line.startswith("raise")
+    # Our wrappers and proxies only pass on the script's calls, so their errors are the script's.
     is_forwarded = (
         frames[-1].name in _PROXY_METHODS or _FORWARDED_ARGUMENTS.search(line) is not None
     )

@@ -27,44 +27,47 @@ MESSAGE_CHARACTERS = 4096
 CHILD_FAILED = ("CalledProcessError", "ChildFailedError")
 
 
-def write_error(path: Path, report_error: ErrorReport) -> None:
+def write_error(path: Path, report: ErrorReport) -> None:
     """Write the report atomically. Raises OSError."""
-    write_atomically(path, json.dumps(asdict(report_error)).encode())
+    write_atomically(path, json.dumps(asdict(report)).encode())
 
 
 def report_error(error: BaseException, facts: str, environment: Mapping[str, str]) -> None:
     """Report the exception that ended a rank to its agent.
 
-    ``facts`` is JSON with the rank's ``shm``, ``rank`` and ``cwd``. Its lists
-    ``secret`` and ``doubtful`` name the variables in ``environment`` whose values are masked.
+    ``facts`` is JSON with the rank's ``shm``, ``rank`` and ``cwd``. Its lists ``secret`` and
+    ``doubtful`` name the variables in ``environment`` whose values are masked.
     """
-    known = json.loads(facts)
+    context = json.loads(facts)
     mask = SecretMask(
-        *([environment[name] for name in known[kind]] for kind in ("secret", "doubtful"))
+        [environment[name] for name in context["secret"]],
+        doubtful=[environment[name] for name in context["doubtful"]],
     )
-    files = NodeFiles(Path(known["shm"]))
-    # The folder is gone; the agent still sees the exit code.
+    files = NodeFiles(Path(context["shm"]))
+    # If the folder is gone, the agent still sees the exit code.
     with contextlib.suppress(OSError, ValueError):
-        status_page = StatusPage.open(files.status_page(known["rank"]))
+        status_page = StatusPage.open(files.status_page(context["rank"]))
         status = status_page.read()
         if status.failed_at is not None:  # keep the first error of a rank
             return
+        # The script may have caught an exception, and then called sys.exit.
         handled = error.__context__ if isinstance(error, SystemExit) else None
-        report = describe_error(handled or error, known["cwd"], mask)
-        # Only a GPU's error says more than the script's exit code.
+        report = describe_error(handled or error, context["cwd"], mask)
+        # Of those, only a GPU's error says more than the script's exit code.
         if handled is not None and find_fault(report.message) is None:
             return
         # Frameworks have many words for a missing GPU, and most sound like the user's mistake.
-        if (
-            status.first_step_at is None
-            and not isinstance(error, GpusMissing)
-            and (problem := find_node_problem())
-        ):
-            report = replace(report, message=f"{problem}\n{report.message}", is_internal=False)
-        earlier = read_error(files.error(known["rank"]))
+        if status.first_step_at is None and not isinstance(error, GpusMissing):
+            node_problem = find_node_problem()
+            if node_problem:
+                message = f"{node_problem}\n{report.message}"
+                report = replace(report, message=message, is_internal=False)
+        # If KeepStep has crashed in a subprocess, that says more than "a subprocess has failed".
+        error_file = files.error(context["rank"])
+        earlier = read_error(error_file)
         if earlier is not None and earlier.is_internal and report.type.endswith(CHILD_FAILED):
             report = earlier
-        write_error(files.error(known["rank"]), report)
+        write_error(error_file, report)
         status_page.failed()
 
 
@@ -110,15 +113,14 @@ def describe_error(error: BaseException, cwd: str, mask: SecretMask) -> ErrorRep
 
 
 def describe_crash(error: BaseException) -> ErrorReport:
-    """Describe an exception of KeepStep's own code where secrets are unknown.
+    """Describe an exception of KeepStep's own code, in a place that does not know the secrets.
 
-    The agent masks only whole ones, so no message is cut.
+    The agent masks them later, but only whole ones. So a long message is left out, not cut.
     """
     name = type(error).__name__
     message = str(error) if len(str(error)) <= MESSAGE_CHARACTERS else "(its message is too long)"
-    frames = "".join(traceback.format_tb(error.__traceback__))[
-        MESSAGE_CHARACTERS - TRACEBACK_BYTES :
-    ]
+    max_frames_length = TRACEBACK_BYTES - MESSAGE_CHARACTERS
+    frames = "".join(traceback.format_tb(error.__traceback__))[-max_frames_length:]
     text = f"Traceback (most recent call last):\n{frames}{name}: {message}\n"
     return ErrorReport(
         name,
@@ -139,11 +141,14 @@ def report_crash(error: BaseException) -> None:
 
 
 def _locate_error(error: BaseException, cwd: str | None) -> str:
-    """Return the innermost frame of the user's code, or else the innermost frame."""
+    """Return "file:line in function" for the innermost frame of the user's code.
+
+    That is the code in ``cwd``. Without such a frame, or without ``cwd``, use the innermost frame.
+    """
     if isinstance(error, SyntaxError) and error.filename:
         return f"{os.path.basename(error.filename)}:{error.lineno}"
     frames = traceback.extract_tb(error.__traceback__)
-    own = [
+    user_frames = [
         f
         for f in frames
         if cwd
@@ -152,5 +157,5 @@ def _locate_error(error: BaseException, cwd: str | None) -> str:
     ]
     if not frames:
         return "before the first line"
-    frame = (own or frames)[-1]
+    frame = (user_frames or frames)[-1]
     return f"{os.path.basename(frame.filename)}:{frame.lineno} in {frame.name}"

@@ -32,7 +32,7 @@ MAX_PATHS = 200  # per part; further values share one fingerprint
 MAX_FINGERPRINTS = 2_000_000  # of a trial; 64 ranks with 60 paths write 384,000 in 100 steps
 LONGEST_LINE = 4 * LINE_BYTES  # that is read; a single long path can exceed LINE_BYTES
 # In keys: numbers, and the settings by which Lightning names a callback.
-_VARIABLE = re.compile(r"[0-9]+|\{.*\}")
+_VARYING_PART_OF_KEY = re.compile(r"[0-9]+|\{.*\}")
 
 
 class FingerprintKind(StrEnum):
@@ -73,65 +73,69 @@ class FingerprintLimitError(Exception):
 def fingerprint_state(
     trees: Iterable[tuple[str, Any]], metrics: Mapping[str, float], folders: Sequence[str]
 ) -> StateFingerprints:
-    """Return the fingerprints of named trees and of metrics.
+    """Return the fingerprints of named state trees and of metrics.
 
     Of a text that contains one of ``folders``, only the file name counts.
     """
-    sums: dict[FingerprintKey, _FingerprintBuilder] = {}
+    builders: dict[FingerprintKey, _FingerprintBuilder] = {}
+
+    def add(key: FingerprintKey, value: Any) -> None:
+        if key not in builders:
+            builders[key] = _FingerprintBuilder(key.kind)
+        builders[key].add(value)
+
     for name, tree in trees:
-        first = len(sums)
-        for path, leaf in _leaves(tree, name, folders):
-            entry = FingerprintKey(path, _kind(leaf))
-            if name == "random":
-                entry = FingerprintKey("/".join(path.split("/")[:2]), FingerprintKind.DISCRETE)
-            elif entry not in sums and len(sums) - first >= MAX_PATHS:
-                entry = FingerprintKey(f"{name}/*", entry.kind)
-            (sums.get(entry) or sums.setdefault(entry, _FingerprintBuilder(entry.kind))).add(leaf)
+        keys_before_tree = len(builders)
+        for path, leaf in _iter_leaves(tree, name, folders):
+            key = FingerprintKey(path, _fingerprint_kind(leaf))
+            if name == "random":  # all values below "random/NAME" share one fingerprint
+                key = FingerprintKey("/".join(path.split("/")[:2]), FingerprintKind.DISCRETE)
+            elif key not in builders and len(builders) - keys_before_tree >= MAX_PATHS:
+                key = FingerprintKey(f"{name}/*", key.kind)
+            add(key, leaf)
     for name, value in metrics.items():
-        sums.setdefault(
-            FingerprintKey(f"metrics/{name}", FingerprintKind.METRIC),
-            _FingerprintBuilder(FingerprintKind.METRIC),
-        ).add(value)
-    return {entry: total.result() for entry, total in sums.items()}
+        add(FingerprintKey(f"metrics/{name}", FingerprintKind.METRIC), value)
+    return {key: builder.result() for key, builder in builders.items()}
 
 
-def _leaves(node: Any, path: str, folders: Sequence[str]) -> Iterator[tuple[str, Any]]:
-    """Yield scalars and arrays with their paths, in an order that does not depend on that of the
-    keys.
+def _iter_leaves(node: Any, path: str, folders: Sequence[str]) -> Iterator[tuple[str, Any]]:
+    """Yield the scalars and arrays of a tree with their paths, sorted by key.
+
+    In the paths, list indices and the numbers in keys become "*".
     """
     node = node.unpack() if type(node) is PackedArrays else node
     if isinstance(node, Mapping):
-        for key, item in sorted(
-            ((_strip_folders(str(key), folders), item) for key, item in node.items()),
-            key=lambda pair: pair[0],
-        ):
-            yield from _leaves(item, f"{path}/{_VARIABLE.sub('*', key)[:200]}", folders)
+        items = [(_strip_folders(str(key), folders), item) for key, item in node.items()]
+        for key, item in sorted(items, key=lambda pair: pair[0]):
+            yield from _iter_leaves(
+                item, f"{path}/{_VARYING_PART_OF_KEY.sub('*', key)[:200]}", folders
+            )
     elif isinstance(node, list | tuple):
         for item in node:
-            yield from _leaves(item, f"{path}/*", folders)
-    elif isinstance(node, str) and (records := _json_lines(node)):
+            yield from _iter_leaves(item, f"{path}/*", folders)
+    elif isinstance(node, str) and (records := _parse_json_lines(node)):
         # Such as a trainer's log history, with its times.
-        yield from _leaves(records, path, folders)
+        yield from _iter_leaves(records, path, folders)
     else:
         yield path, _strip_folders(node, folders) if isinstance(node, str) else node
 
 
 def _strip_folders(text: str, folders: Sequence[str]) -> str:
-    return (
-        text.rpartition("/")[2]
-        if any(folder in text for folder in folders) and "/" in text
-        else text
-    )
+    """Return only the file name if ``text`` is a path that contains one of ``folders``."""
+    if any(folder in text for folder in folders) and "/" in text:
+        return text.rpartition("/")[2]
+    return text
 
 
-def _json_lines(text: str) -> list[Any]:
+def _parse_json_lines(text: str) -> list[Any]:
+    """Return the records of a text with one JSON object per line, or none for other text."""
     try:
         return [json.loads(line) for line in text.splitlines()] if text.startswith("{") else []
     except ValueError:
         return []
 
 
-def _kind(leaf: Any) -> FingerprintKind:
+def _fingerprint_kind(leaf: Any) -> FingerprintKind:
     if not is_array(leaf, type(leaf)):
         return FingerprintKind.NUMBER if isinstance(leaf, float) else FingerprintKind.DISCRETE
     if "float" not in str(leaf.dtype) and "complex" not in str(leaf.dtype):
@@ -147,71 +151,70 @@ class _FingerprintBuilder:
     """Adds up values to one fingerprint."""
 
     def __init__(self, kind: FingerprintKind) -> None:
-        self._kind = kind
+        self._fingerprint_kind = kind
         self._hash = xxhash.xxh3_64()
         self._sketch = np.zeros(0 if kind is FingerprintKind.DISCRETE else BUCKETS)
-        self._count = 0  # of the numbers in the sketch
-        self._values: set[str | None] = set()
+        self._sketched_count = 0
+        self._distinct_texts: set[str | None] = set()  # of the values; None stands for any array
 
     def add(self, leaf: Any) -> None:
+        """Add an array or a scalar to the hash, and to the sketch unless it is DISCRETE."""
+        # An array with a single element counts as a scalar.
         if is_array(leaf, type(leaf)) and any(length != 1 for length in leaf.shape):
-            self._values.add(None)
-            for chunk in _chunks(leaf):
+            self._distinct_texts.add(None)
+            for chunk in _iter_chunks(leaf):
                 self._hash.update(chunk.view(np.uint8))
                 self._add_to_sketch(chunk)
             return
         value = leaf.item() if is_array(leaf, type(leaf)) else leaf
         self._hash.update(f"{value!a} ".encode())
-        self._values.add(ascii(value)[:80])
-        if self._kind is not FingerprintKind.DISCRETE:
+        self._distinct_texts.add(ascii(value)[:80])
+        if self._fingerprint_kind is not FingerprintKind.DISCRETE:
             self._add_to_sketch(np.array([value]))
 
     def _add_to_sketch(self, chunk: Any) -> None:
-        if self._kind is FingerprintKind.DISCRETE:
+        """Add each number, with a pseudorandom sign, to one bucket of the count sketch."""
+        if self._fingerprint_kind is FingerprintKind.DISCRETE:
             return
         with np.errstate(all="ignore"):  # the script may have turned warnings into errors
-            values = np.nan_to_num(
-                (chunk.real + chunk.imag if chunk.dtype.kind == "c" else chunk).astype(np.float64),
-                nan=LARGEST,
-            )
-        start = self._count % CHUNK
-        signs, buckets = (table[start : start + len(values)] for table in _tables())
+            is_complex = chunk.dtype.kind == "c"
+            real_values = chunk.real + chunk.imag if is_complex else chunk
+            values = np.nan_to_num(real_values.astype(np.float64), nan=LARGEST)
+        start = self._sketched_count % CHUNK
+        signs, buckets = (table[start : start + len(values)] for table in _signs_and_buckets())
         self._sketch += np.bincount(buckets, values.clip(-LARGEST, LARGEST) * signs, BUCKETS)
-        self._count += len(values)
+        self._sketched_count += len(values)
 
     def result(self) -> ValueFingerprint:
-        sketch = array.array(
-            "d", [float(f"{number:.10g}") for number in self._sketch[: self._count]]
-        )
-        return ValueFingerprint(
-            self._hash.hexdigest(),
-            sketch,
-            next(iter(self._values)) if len(self._values) == 1 else None,
-        )
+        used_buckets = self._sketch[: self._sketched_count]
+        # Ten digits keep the log lines short.
+        sketch = array.array("d", [float(f"{number:.10g}") for number in used_buckets])
+        only_text = next(iter(self._distinct_texts)) if len(self._distinct_texts) == 1 else None
+        return ValueFingerprint(self._hash.hexdigest(), sketch, only_text)
 
 
-def _chunks(array: Any) -> Iterator[Any]:
+def _iter_chunks(array: Any) -> Iterator[Any]:
     """Yield the elements as contiguous NumPy arrays of at most CHUNK, without loss."""
     if is_torch_tensor(array):
         array = array.detach().cpu()
-        # NumPy has no bfloat16.
-        array = (
-            array.float() if array.is_floating_point() and array.element_size() < 4 else array
-        ).numpy()
+        if array.is_floating_point() and array.element_size() < 4:  # NumPy has no bfloat16
+            array = array.float()
+        array = array.numpy()
     flat = np.ascontiguousarray(array).reshape(-1)
     for start in range(0, len(flat), CHUNK):
         yield flat[start : start + CHUNK]
 
 
 @cache
-def _tables() -> tuple[Any, Any]:
+def _signs_and_buckets() -> tuple[Any, Any]:
     """Return a sign and a bucket for each position.
 
     They come from a generator of their own, which leaves the script's alone.
     """
-    return np.random.RandomState(0).randint(2, size=2 * CHUNK) * 2.0 - 1, np.arange(
-        2 * CHUNK
-    ) % BUCKETS
+    length = 2 * CHUNK  # a whole chunk may start at any position below CHUNK
+    signs = np.random.RandomState(0).randint(2, size=length) * 2.0 - 1
+    buckets = np.arange(length) % BUCKETS
+    return signs, buckets
 
 
 def format_fingerprints(step: int, state: StateFingerprints) -> Iterator[str]:
@@ -222,7 +225,8 @@ def format_fingerprints(step: int, state: StateFingerprints) -> Iterator[str]:
     batches: list[list[str]] = [[]]
     for entry, fingerprint in state.items():
         text = json.dumps([*entry, *fingerprint], separators=(",", ":"), default=list)
-        if sum(len(each) + 1 for each in (*batches[-1], text)) > LINE_BYTES - 100:
+        batch_bytes = sum(len(row) + 1 for row in (*batches[-1], text))  # each with its comma
+        if batch_bytes > LINE_BYTES - 100:  # leave space for the start of the line
             batches.append([])
         batches[-1].append(text)
     for batch in batches:
@@ -230,35 +234,39 @@ def format_fingerprints(step: int, state: StateFingerprints) -> Iterator[str]:
 
 
 def parse_fingerprints(log: str, limit: int = MAX_FINGERPRINTS) -> dict[int, StateFingerprints]:
-    """Return the states in the log of one rank and generation, by step.
+    """Return the fingerprints in the log of one rank and generation, by step.
 
-    Leave out steps whose lines are damaged or missing. Raises FingerprintLimitError if it has more
-    than ``limit`` of them, or of their lines.
+    Leave out steps whose lines are damaged or missing. Raises FingerprintLimitError if the log has
+    more than ``limit`` fingerprints, or more lines with them.
     """
     if log.count(MARK) > limit:
         raise FingerprintLimitError
     states: dict[int, StateFingerprints] = {}
-    sizes: dict[int, int] = {}
+    expected_count_by_step: dict[int, int] = {}
     decoder = json.JSONDecoder()
     for text in log.split(MARK)[1:]:
         try:
-            (step, size, rows), _ = decoder.raw_decode(text[:LONGEST_LINE])
+            (step, expected_count, rows), _ = decoder.raw_decode(text[:LONGEST_LINE])
             state = dict(_read_row(*row) for row in rows)
         except (ValueError, TypeError, OverflowError, RecursionError):
             continue
         limit -= len(state)
         if limit < 0:
             raise FingerprintLimitError
-        if type(step) is int and type(size) is int and 0 <= step <= MAX_STEP:
+        if type(step) is int and type(expected_count) is int and 0 <= step <= MAX_STEP:
             states.setdefault(step, {}).update(state)
-            sizes[step] = size
-    return {step: states[step] for step, size in sizes.items() if len(states[step]) == size}
+            expected_count_by_step[step] = expected_count
+    return {
+        step: states[step]
+        for step, expected_count in expected_count_by_step.items()
+        if len(states[step]) == expected_count
+    }
 
 
 def _read_row(
     path: Any, kind: Any, digest: Any, sketch: Any, value: Any
 ) -> tuple[FingerprintKey, ValueFingerprint]:
-    """Check the types, because the script can write anything into its log."""
+    """Convert a row of a log line. Check its types, because a script can log anything."""
     if not (
         isinstance(path, str)
         and isinstance(digest, str)

@@ -60,9 +60,10 @@ class MetricBuffer:
     ) -> None:
         self._path = NodeFiles(shm).metrics(generation, is_last_rank)
         self._warn = warn
-        self._numbers: dict[str, int] = {}
+        self._number_by_name: dict[str, int] = {}
         self._descriptor: int | None = None
-        self._reserved = self._step = 0
+        self._reserved_values = 0  # for how many values the file has memory
+        self._last_step = 0
         self._continues = continues and self._path.exists()
 
     def append(self, step: int, at: float, values: Mapping[str, float]) -> None:
@@ -70,11 +71,12 @@ class MetricBuffer:
 
         Pass the first step even if it has none.
         """
-        if step <= self._step or not self._make_room(step, len(values)):
+        if step <= self._last_step or not self._make_room(step, len(values)):
             return
-        self._step = step
+        self._last_step = step
         written = self._header[WRITTEN]
-        numbers = self._numbers
+        # This runs at every step, so look these up only once.
+        numbers = self._number_by_name
         memory = self._memory
         pack = VALUE.pack_into
         size = VALUE.size
@@ -85,52 +87,61 @@ class MetricBuffer:
         self._header[WRITTEN] = written
 
     def _make_room(self, step: int, count: int) -> bool:
+        """Reserve memory for ``count`` more values. Warn and return False if they do not fit."""
         try:
-            while not self._reserved or self._reserved < min(
-                CAPACITY, self._header[WRITTEN] + count
-            ):
+            if not self._reserved_values:
+                self._grow(step)  # this maps the header
+            while self._reserved_values < min(CAPACITY, self._header[WRITTEN] + count):
                 self._grow(step)
         except OSError:
-            return self._refuse("memory") if count else False
-        return self._header[WRITTEN] + count - self._header[FREED] <= CAPACITY or self._refuse(
-            "full"
-        )
+            if count:
+                self._warn_about("memory")
+            return False
+        unstored_values = self._header[WRITTEN] - self._header[FREED]
+        if unstored_values + count > CAPACITY:
+            self._warn_about("full")
+            return False
+        return True
 
     def _grow(self, step: int) -> None:
-        """Reserve memory before using it, so that a full /dev/shm raises OSError instead of causing
-        SIGBUS.
+        """Reserve memory for GROWTH more values. The first call opens and maps the file.
+
+        With reserved memory, a full /dev/shm raises OSError here instead of causing SIGBUS later.
         """
         if self._descriptor is None:  # it stays open, because a cleaner may remove the file
-            self._descriptor = os.open(
-                self._path, os.O_RDWR | os.O_CREAT | (0 if self._continues else os.O_TRUNC), 0o666
-            )
+            flags = os.O_RDWR | os.O_CREAT
+            if not self._continues:
+                flags |= os.O_TRUNC
+            self._descriptor = os.open(self._path, flags, 0o666)
             weakref.finalize(self, os.close, self._descriptor).atexit = False
         with open(self._descriptor, "r+b", closefd=False) as file:
-            os.posix_fallocate(file.fileno(), 0, VALUES_AT + (self._reserved + GROWTH) * VALUE.size)
-            if not self._reserved:
+            reserved_bytes = VALUES_AT + (self._reserved_values + GROWTH) * VALUE.size
+            os.posix_fallocate(file.fileno(), 0, reserved_bytes)
+            if not self._reserved_values:
                 file.truncate(VALUES_AT + CAPACITY * VALUE.size)
                 self._memory = mmap.mmap(file.fileno(), 0)
                 self._header = memoryview(self._memory)[: HEADER.size].cast("Q")
+                # An earlier process of the rank may have left a first step and names.
                 self._header[FIRST_STEP] = self._header[FIRST_STEP] or step
-                names = NAME.iter_unpack(
-                    self._memory[HEADER.size : HEADER.size + self._header[NAMES] * NAME.size]
-                )
-                self._numbers.update(
-                    {name.decode(): number for number, (name,) in enumerate(names)}
-                )
-        self._reserved += GROWTH
+                name_table = self._memory[
+                    HEADER.size : HEADER.size + self._header[NAMES] * NAME.size
+                ]
+                for number, (name,) in enumerate(NAME.iter_unpack(name_table)):
+                    self._number_by_name[name.decode()] = number
+        self._reserved_values += GROWTH
 
     def _add_name(self, name: str) -> bool:
-        number = len(self._numbers)
+        """Give a new metric its number. Warn and return False if its name does not fit."""
+        number = len(self._number_by_name)
         text = name.encode("utf-8", "replace")
         # A shortened name could hold half a secret, which we could not mask.
         if number == MAX_NAMES or len(text) > MAX_NAME_BYTES:
-            return self._refuse("names")
+            self._warn_about("names")
+            return False
         NAME.pack_into(self._memory, HEADER.size + number * NAME.size, text)
-        self._numbers[name] = number
+        self._number_by_name[name] = number
         self._header[NAMES] = number + 1
         return True
 
-    def _refuse(self, key: str) -> bool:
+    def _warn_about(self, key: str) -> None:
         self._warn(key, WARNINGS[key])
-        return False

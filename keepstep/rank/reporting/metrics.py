@@ -23,7 +23,7 @@ from keepstep.protocol.status_page import StatusPage, metrics_fit, unix_time
 from keepstep.rank.reporting.metric_buffer import MetricBuffer
 
 PERSISTENT = 3  # consecutive reports with a non-finite metric
-LONGEST_FLOAT = -sys.float_info.min  # as text
+LONGEST_FLOAT = -sys.float_info.min  # the float with the longest text
 SALVAGE_S = 0.1  # how long a failed script's last metrics may delay its exit
 
 MetricValues = Mapping[str, float | LateValue]
@@ -32,10 +32,10 @@ MetricValues = Mapping[str, float | LateValue]
 class MetricPublisher:
     """Publishes a rank's metrics on the status page.
 
-    ``nonfinite_since`` is the first step of the current series of non-finite reports, once there
-    are PERSISTENT of them; else 0.
+    A value on an accelerator is read without waiting, so its step stays pending until it arrives.
 
-    It covers all steps only after ``settle``.
+    ``nonfinite_since`` is the first step of the current series of non-finite reports, once there
+    are PERSISTENT of them; else 0. It covers all steps only after ``settle``.
     """
 
     def __init__(
@@ -46,7 +46,7 @@ class MetricPublisher:
     ) -> None:
         self._status_page = status_page
         self._history = history
-        self._queue = queue
+        self._device_queue = queue
         self._pending: deque[tuple[int, float, MetricValues]] = deque()  # step, Unix time, values
         self._lock = threading.RLock()  # any thread may enter a phase
         # Metric -> first non-finite step of this generation.
@@ -60,28 +60,28 @@ class MetricPublisher:
 
         Raises ValueError for a value that is not a number, or for too many.
         """
-        if self._queue is None:
-            self._write(
-                step,
-                unix_time(),
-                {
-                    name: value if type(value) is float else _to_float(name, value)
-                    for name, value in values.items()
-                },
-            )
+        if self._device_queue is None:
+            at = unix_time()
+            floats = {
+                name: value if type(value) is float else _to_float(name, value)
+                for name, value in values.items()
+            }
+            self._write(step, at, floats)
             return
         metrics = {
-            name: self._queue.read_later(value) or _to_float(name, value)
+            name: self._device_queue.read_later(value) or _to_float(name, value)
             for name, value in values.items()
         }
         with self._lock:
             self._pending.append((step, unix_time(), metrics))
             self.publish_arrived()
+        # If the pending values could overflow the status page in the worst case, wait for them.
+        # Then the error comes from the call that has caused it.
         if self._pending and not metrics_fit(
             dict.fromkeys(metrics, LONGEST_FLOAT),
             self._first_nonfinite | dict.fromkeys(metrics, step),
         ):
-            self.settle()  # so that an error comes from the call that caused it
+            self.settle()
 
     def settle(self) -> None:
         """Wait for the values of all steps, and publish them."""
@@ -98,7 +98,9 @@ class MetricPublisher:
         The thread that trains can publish meanwhile.
         """
         with self._lock:
-            pending = [metrics for at, _, metrics in self._pending if at <= step]
+            pending = [
+                metrics for pending_step, _, metrics in self._pending if pending_step <= step
+            ]
         for metrics in reversed(pending):
             for value in _iter_pending_values(metrics):
                 value.wait()
@@ -119,19 +121,23 @@ class MetricPublisher:
     def publish_arrived(self) -> None:
         """Publish the steps whose values have all arrived. It never waits for the device."""
         with self._lock:
-            while self._pending and not any(_iter_pending_values(self._pending[0][2])):
-                step, at, metrics = self._pending.popleft()
+            while self._pending:
+                step, at, metrics = self._pending[0]
+                if any(_iter_pending_values(metrics)):
+                    break
+                self._pending.popleft()
                 self._write(step, at, {name: float(value) for name, value in metrics.items()})
 
     def _write(self, step: int, at: float, metrics: dict[str, float]) -> None:
+        """Add a step's values to the history, track NaN and infinity, and update the page."""
         if self._history:
             self._history.append(step, at, metrics)
         if not metrics:
             return
-        bad = [name for name, value in metrics.items() if not math.isfinite(value)]
-        for name in bad:
+        nonfinite_names = [name for name, value in metrics.items() if not math.isfinite(value)]
+        for name in nonfinite_names:
             self._first_nonfinite.setdefault(name, step)
-        self._nonfinite_steps = (*self._nonfinite_steps, step) if bad else ()
+        self._nonfinite_steps = (*self._nonfinite_steps, step) if nonfinite_names else ()
         self.nonfinite_since = (
             self._nonfinite_steps[0] if len(self._nonfinite_steps) >= PERSISTENT else 0
         )
@@ -150,8 +156,8 @@ def _iter_pending_values(metrics: MetricValues) -> Iterator[LateValue]:
 
 def _to_float(name: str, value: Any) -> float:
     try:
-        # float("1") would accept text. For a longer tensor, torch raises the same type of error as
-        # for a broken GPU.
+        # Check these first: ``float`` accepts text, and for a tensor with several elements, torch
+        # raises the same type of error as for a broken GPU.
         if isinstance(value, str | bytes) or (hasattr(value, "numel") and value.numel() != 1):
             raise TypeError(value)
         return float(value.item() if hasattr(value, "item") else value)

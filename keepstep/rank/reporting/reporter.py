@@ -36,7 +36,7 @@ class RankReporter:
             if environment.shm
             else None
         )
-        # An earlier process of this rank may have run a stage.
+        # The page as we found it. An earlier process of this rank may have run a stage.
         self.earlier = self.status_page.read() if self.status_page else None
         self.metrics: MetricPublisher | None = None
         self.tracer: StepTracer | None = None
@@ -52,29 +52,34 @@ class RankReporter:
     ) -> None:
         """Start measuring, and show the agent that this process reports steps.
 
-        ``parts`` returns those of the current stage.
+        ``job_steps`` were finished before this process. ``parts`` returns the current stage's
+        objects by name.
         """
         shm = self._environment.shm
         place = self._environment.place
         if self.status_page and shm:
             warn = partial(self.warn, EventReason.RECORD_INCOMPLETE)
-            # In a pipeline, the last rank has the loss.
-            has_curves = place.rank in (0, place.world_size - 1)
-            history = (
-                MetricBuffer(shm, place.generation, warn, job_steps > 0, place.rank > 0)
-                if has_curves
-                else None
-            )
+            # The first and the last rank keep a history. In a pipeline, only the last has the loss.
+            history = None
+            if place.rank in (0, place.world_size - 1):
+                history = MetricBuffer(
+                    shm,
+                    place.generation,
+                    warn,
+                    continues=job_steps > 0,
+                    is_last_rank=place.rank > 0,
+                )
             self.queue = framework.queue
             self.metrics = MetricPublisher(self.status_page, history, self.queue)
             self.tracer = StepTracer(framework, self.status_page, NodeFiles(shm).trace(place.rank))
             if self._environment.trial:
-                # Other jobs never load it.
+                # Import it here, so that other jobs never load it.
                 from keepstep.rank.reporting.trial_tracer import TrialTracer
 
-                self.tracer = tracer = TrialTracer(
+                tracer = TrialTracer(
                     framework, self.status_page, self._environment, parts, job_steps
                 )
+                self.tracer = tracer
                 self._step_times = tracer.step_times
         STOPWATCH.reset(self.earlier.times if self.earlier else None)
         PROGRESS.attach(self.status_page)
@@ -84,7 +89,7 @@ class RankReporter:
                 self.status_page.phase(RankPhase.START)
 
     def first_step(self, framework: FrameworkAdapter) -> None:
-        """Note that a rank that trains alone on one device waits for no other."""
+        """Record zero communication time, instead of "unknown", if one device trains alone."""
         is_alone = self._environment.place.world_size == 1 and self._environment.role is None
         if is_alone and not framework.communicates():
             STOPWATCH.add(COMMUNICATION, 0.0)
@@ -123,15 +128,16 @@ class RankReporter:
 
     @contextlib.contextmanager
     def phase(self, name: str) -> Iterator[None]:
+        """Show the phase ``name`` during the block, and then the previous one again."""
         self.settle_metrics()  # the next step may be hours away
-        before = self.current_phase
-        begun = time.perf_counter()
+        previous_phase = self.current_phase
+        started_at = time.perf_counter()
         self.set_phase(RankPhase(name))
         try:
             yield
         finally:
-            self._phases_s += time.perf_counter() - begun
-            self.set_phase(before)
+            self._phases_s += time.perf_counter() - started_at
+            self.set_phase(previous_phase)
 
     def set_phase(self, phase: RankPhase) -> None:
         if self.tracer:

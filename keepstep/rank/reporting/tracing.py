@@ -32,16 +32,17 @@ class StepTracer:
         self._status_page = status_page
         self._folder = folder
         self._profiler = contextlib.ExitStack()
-        self._steps: int | None = None  # traced so far; None: the profiler is off
-        self._thread: int | None = None  # the one that started the profiler
+        self._traced_steps: int | None = None  # None while the profiler is off
+        self._profiler_thread: int | None = None  # the one that started the profiler
 
     def step_finished(self) -> None:
-        if self._steps is not None:
-            self._steps += 1
-            if self._steps >= STEPS:
+        """Count a traced step and stop after STEPS, or start a trace if the agent asks for one."""
+        if self._traced_steps is not None:
+            self._traced_steps += 1
+            if self._traced_steps >= STEPS:
                 self.stop()
         elif self._status_page.trace_request:
-            STOPWATCH.timed(BETWEEN_STEPS, self._toggle)()
+            STOPWATCH.timed(BETWEEN_STEPS, self._start_or_stop_profiler)()
 
     def state_changed(self, shared: Any, own: Any) -> None:
         """Take the trees of a snapshot with a new layout. Only a trial needs them."""
@@ -51,37 +52,39 @@ class StepTracer:
 
         Calls from background threads do nothing, because they would crash PyTorch.
         """
-        if get_ident() in (self._thread, main_thread().ident):
-            self._end()
+        if get_ident() in (self._profiler_thread, main_thread().ident):
+            self._end_trace()
 
-    def _end(self) -> None:
-        if self._steps is not None:
-            STOPWATCH.timed(BETWEEN_STEPS, self._toggle)()
+    def _end_trace(self) -> None:
+        if self._traced_steps is not None:
+            STOPWATCH.timed(BETWEEN_STEPS, self._start_or_stop_profiler)()
 
-    def _toggle(self) -> None:
-        self._status_page.phase(RankPhase.EVAL)  # either may take longer than timeouts.hang_s
+    def _start_or_stop_profiler(self) -> None:
+        # Show the phase "eval", because starting and stopping may take longer than timeouts.hang_s.
+        self._status_page.phase(RankPhase.EVAL)
         try:
-            if self._steps is not None:
+            if self._traced_steps is not None:
                 self._profiler.close()
-                self._answer(None)
+                self._report_result(problem=None)
             else:
                 self._start_profiler()
         except Exception as error:
-            self._answer(f"the profiler failed with {type(error).__name__}: {error}")
+            self._report_result(f"the profiler failed with {type(error).__name__}: {error}")
         finally:
             self._status_page.phase(RankPhase.STEP)
 
     def _start_profiler(self) -> None:
-        profiler = self._framework.trace(self._folder, self._end)
+        profiler = self._framework.trace(self._folder, self._end_trace)
         if profiler is None:
-            self._answer(NO_PROFILER)
+            self._report_result(NO_PROFILER)
             return
         self._profiler.enter_context(profiler)
-        self._steps = 0
-        self._thread = get_ident()
+        self._traced_steps = 0
+        self._profiler_thread = get_ident()
 
-    def _answer(self, problem: str | None) -> None:
+    def _report_result(self, problem: str | None) -> None:
+        """Write the result for the agent, and clear its request. ``problem`` is None on success."""
         with contextlib.suppress(OSError):
-            (self._folder / RESULT).write_text(json.dumps([self._steps or 0, problem]))
-        self._steps = None
+            (self._folder / RESULT).write_text(json.dumps([self._traced_steps or 0, problem]))
+        self._traced_steps = None
         self._status_page.trace_request = False

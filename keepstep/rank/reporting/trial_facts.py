@@ -34,35 +34,36 @@ class TrialFactsLogger:
         self._framework = framework
         self._world_size = world_size
         self._parts = parts
-        self._known = TrialFacts()
+        self._facts = TrialFacts()
         self._steps = 0
         self._hooks = contextlib.ExitStack()
         # The source of each batch in this step: a ``Batches``, or a DataLoader's batch sampler.
-        self._fetched: list[Any] = []
-        self._samples: Counter[int | None] = Counter()  # steps by their number of samples
+        self._batch_sources: list[Any] = []
+        self._steps_by_sample_count: Counter[int | None] = Counter()
 
     def step_finished(self) -> None:
         self._steps += 1
         if self._steps == 1:  # it fills the prefetchers, so its batches do not count
             self._measure("gradient_bytes", self._gradient_bytes)
-            BATCH_SIZES.attempt(self._follow_sources)
+            BATCH_SIZES.attempt(self._hook_batch_sources)
         elif self._steps <= 1 + COUNTED_STEPS:
             self._measure("global_batch", self._global_batch)
         elif self._steps == 2 + COUNTED_STEPS:
             self._hooks.close()
 
     def state_changed(self, shared: Any, own: Any) -> None:
-        """Take the trees of a snapshot with a new layout.
+        """Measure the size of a snapshot's trees, whose layout has changed.
 
-        The largest counts, because optimizers create their state late.
+        The largest size counts, because optimizers create their state late.
         """
         sizes = (
             plan_section(tree, "state", 0, 1, FrozenArrayDetector())[0].layout.size
             for tree in (shared, own)
         )
-        self._measure("state_bytes", lambda: max(self._known.state_bytes or 0, sum(sizes)))
+        self._measure("state_bytes", lambda: max(self._facts.state_bytes or 0, sum(sizes)))
 
     def _measure(self, name: str, measure: Callable[[], int | None]) -> None:
+        """Set the field ``name`` of the facts to what ``measure`` returns, and log any change."""
         try:
             value = measure()
         except Exception as error:
@@ -71,68 +72,71 @@ class TrialFactsLogger:
                 f"keepstep: Training continues, but this trial could not measure {name}: "
                 f"{error!r}\n"
             )
-        if value != getattr(self._known, name):
-            self._known = replace(self._known, **{name: value})
-            _log(format_log_line(self._known))
+        if value != getattr(self._facts, name):
+            self._facts = replace(self._facts, **{name: value})
+            _log(format_log_line(self._facts))
 
     def _gradient_bytes(self) -> int | None:
         return self._framework.gradient_bytes(self._parts())
 
-    def _follow_sources(self) -> None:
+    def _hook_batch_sources(self) -> None:
+        """Patch torch's DataLoader and ``Batches`` to record the source of each fetched batch."""
         module = sys.modules.get("torch.utils.data.dataloader")
         if module:
             BATCH_SIZES.check(dataloader=module)
             counting = partial(
-                self._counting, lambda iterator: getattr(iterator, "_index_sampler", None)
+                self._wrap_fetch, lambda iterator: getattr(iterator, "_index_sampler", None)
             )
             self._hooks.push(BATCH_SIZES.decorate(module._BaseDataLoaderIter, __next__=counting))
         self._hooks.push(
-            BATCH_SIZES.decorate(Batches, _advance=partial(self._counting, lambda batches: batches))
+            BATCH_SIZES.decorate(
+                Batches, _advance=partial(self._wrap_fetch, lambda batches: batches)
+            )
         )
 
-    def _counting(self, source_of: Callable[[Any], Any], fetch: Any) -> Any:
+    def _wrap_fetch(self, source_of: Callable[[Any], Any], fetch: Any) -> Any:
+        """Wrap the method ``fetch``, so that each call records ``source_of`` its object."""
+
         @wraps(fetch)
         def counted(owner: Any) -> Any:
             batch = fetch(owner)
             if self._steps <= COUNTED_STEPS:  # the hook stays if another one has wrapped it since
-                self._fetched.append(source_of(owner))
+                self._batch_sources.append(source_of(owner))
             return batch
 
         return counted
 
     def _global_batch(self) -> int | None:
-        """Return the samples that most steps have fetched.
+        """Count this step's samples, and return the count that most steps so far have had.
 
-        Others may include an evaluation, or the end of an epoch.
+        The other steps may include an evaluation, or the end of an epoch. Return None unless at
+        least two steps, and a majority, agree.
         """
-        fetched = self._fetched
-        self._fetched = []
-        fetched = [
-            each
-            for each in fetched
-            if not isinstance_by_name(
-                each, "keepstep.frameworks.pytorch.loaders.batches_loader._BatchSampler"
-            )
-        ]  # ``Batches`` counts
-        # Of several sources, one may validate.
-        size = self._batch_size(fetched[0]) if len(set(map(id, fetched))) == 1 else None
-        self._samples[size and size * len(fetched)] += 1
-        ((samples, steps),) = self._samples.most_common(1)
-        return samples if steps >= 2 and 2 * steps > self._samples.total() else None
+        all_sources = self._batch_sources
+        self._batch_sources = []
+        # For a loader of ``Batches``, that object records each batch itself.
+        batches_sampler = "keepstep.frameworks.pytorch.loaders.batches_loader._BatchSampler"
+        sources = [one for one in all_sources if not isinstance_by_name(one, batches_sampler)]
+        # If a step has several sources, one may be for validation, so its count is unknown.
+        has_one_source = len(set(map(id, sources))) == 1
+        batch_size = self._batch_size(sources[0]) if has_one_source else None
+        step_samples = None if batch_size is None else batch_size * len(sources)
+        self._steps_by_sample_count[step_samples] += 1
+        ((samples, steps),) = self._steps_by_sample_count.most_common(1)
+        is_majority = 2 * steps > self._steps_by_sample_count.total()
+        return samples if steps >= 2 and is_majority else None
 
     def _batch_size(self, source: Any) -> int | None:
-        # If it serves one of several ranks, the others may have the same samples or their own.
+        """Return the samples of all ranks in one batch of ``source``, or None if unknown."""
         if isinstance(source, Batches):
-            return (
-                int(source.batch_size) if source.world_size > 1 or self._world_size == 1 else None
-            )
+            # If it knows only one of several ranks, the others may or may not have its samples.
+            knows_all_ranks = source.world_size > 1 or self._world_size == 1
+            return int(source.batch_size) if knows_all_ranks else None
         from keepstep.frameworks.pytorch.monitoring.sizes import global_batch_size
 
-        return (
-            global_batch_size(source, self._parts())
-            if sys.modules["torch"].distributed.is_initialized()
-            else None
-        )
+        if not sys.modules["torch"].distributed.is_initialized():
+            return None
+        return global_batch_size(source, self._parts())
 
 
 def _log(line: str) -> None:

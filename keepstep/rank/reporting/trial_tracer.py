@@ -26,10 +26,10 @@ from keepstep.protocol.status_page import StatusPage
 from keepstep.rank.reporting.tracing import StepTracer
 from keepstep.rank.reporting.trial_facts import TrialFactsLogger
 
-# Steps of this process. In the one before FIRST and the one after LAST, ranks wait for each other's
-# profiler.
-FIRST = 3
-LAST = 7
+# These count the steps of this process. In the step before and the step after them, ranks wait for
+# each other's profiler.
+FIRST_PROFILED_STEP = 3
+LAST_PROFILED_STEP = 7
 FEWEST_PROFILED = 3  # if the profile has to end early
 SHORTEST_TRIAL = 15  # steps
 
@@ -37,7 +37,8 @@ SHORTEST_TRIAL = 15  # steps
 class TrialTracer(StepTracer):
     """Collects a trial's facts, and measures communication that only a profile shows.
 
-    ``parts`` returns those of the current stage. ``job_steps``: finished before this process.
+    A trial is a short run of a job in a study. ``parts`` returns the current stage's objects by
+    name. ``job_steps`` were finished before this process.
     """
 
     def __init__(
@@ -56,31 +57,31 @@ class TrialTracer(StepTracer):
         self._facts = (
             TrialFactsLogger(framework, place.world_size, parts) if place.rank == 0 else None
         )
-        measures_speed = (
-            not (trial.fingerprints or trial.pauses or environment.role)
-            and trial.last_step - job_steps >= SHORTEST_TRIAL
-        )
-        self._wants_profile = measures_speed
-        self._finished = 0
-        self._recording = contextlib.ExitStack()
-        self._mark = contextlib.ExitStack()
-        self._trace: tempfile.TemporaryDirectory[str] | None = None  # while the profiler runs
-        self._share: float | None = None
+        measures_speed = not (trial.fingerprints or trial.pauses or environment.role)
+        is_long_enough = trial.last_step - job_steps >= SHORTEST_TRIAL
+        self._wants_profile = measures_speed and is_long_enough
+        self._finished_steps = 0
+        self._trial_profiler = contextlib.ExitStack()
+        self._step_marker = contextlib.ExitStack()
+        # While the profiler runs.
+        self._trace_folder: tempfile.TemporaryDirectory[str] | None = None
+        self._communication_share: float | None = None
 
     def step_times(self) -> list[float]:
         """Stand in for ``StepStopwatch.finish_step``. It comes before the step's snapshot."""
-        self._finished += 1
-        self._mark.close()
-        if self._share is not None:
-            STOPWATCH.add_share(COMMUNICATION, self._share)
+        self._finished_steps += 1
+        self._step_marker.close()
+        if self._communication_share is not None:
+            STOPWATCH.add_share(COMMUNICATION, self._communication_share)
         return STOPWATCH.finish_step()
 
     def step_finished(self) -> None:
         if self._facts:
             self._facts.step_finished()
-        if self._wants_profile and self._finished <= LAST:
-            self._guarded(self._advance)
-        if self._wants_profile and self._finished <= LAST:
+        if self._wants_profile and self._finished_steps <= LAST_PROFILED_STEP:
+            self._run_without_raising(self._advance_profile)  # this may cancel the profile
+        if self._wants_profile and self._finished_steps <= LAST_PROFILED_STEP:
+            # The profiler slows down the next step, so its time must not count.
             STOPWATCH.leave_out_step()
         else:  # only one profiler can run, so `keepstep profile` waits for ours
             super().step_finished()
@@ -89,46 +90,51 @@ class TrialTracer(StepTracer):
         if self._facts:
             self._facts.state_changed(shared, own)
 
-    def _end(self) -> None:
-        super()._end()
-        if self._trace:
-            self._guarded(self._evaluate)
+    def _end_trace(self) -> None:
+        super()._end_trace()
+        if self._trace_folder:
+            self._run_without_raising(self._stop_and_read_profile)
 
-    def _advance(self) -> None:
-        if self._finished == 1 and not self._framework.communicates():
+    def _advance_profile(self) -> None:
+        """Start the profiler after step 1, mark each step to profile, and stop after the last."""
+        if self._finished_steps == 1 and not self._framework.communicates():
             self._wants_profile = False
-        elif self._finished == 1 and self._framework.may_profile:
-            self._trace, self._thread = (
-                tempfile.TemporaryDirectory(prefix="keepstep-", ignore_cleanup_errors=True),
-                get_ident(),
+        elif self._finished_steps == 1 and self._framework.may_profile:
+            self._trace_folder = tempfile.TemporaryDirectory(
+                prefix="keepstep-", ignore_cleanup_errors=True
             )
-            with self._announced():
-                self._recording.enter_context(
-                    self._framework.trace_operations(Path(self._trace.name), self._end)
+            self._profiler_thread = get_ident()
+            with self._eval_phase():
+                self._trial_profiler.enter_context(
+                    self._framework.trace_operations(Path(self._trace_folder.name), self._end_trace)
                 )
-        elif self._trace and self._finished == LAST:
-            self._evaluate()
-        elif self._trace and self._finished + 1 >= FIRST:
-            self._mark.enter_context(self._framework.step_mark())
+        elif self._trace_folder and self._finished_steps == LAST_PROFILED_STEP:
+            self._stop_and_read_profile()
+        elif self._trace_folder and self._finished_steps + 1 >= FIRST_PROFILED_STEP:
+            self._step_marker.enter_context(self._framework.step_mark())
 
-    def _evaluate(self) -> None:
-        trace = self._trace
-        self._trace = None
+    def _stop_and_read_profile(self) -> None:
+        """Stop the profiler, and read from its trace which share of a step is communication."""
+        trace = self._trace_folder
+        self._trace_folder = None
         assert trace is not None
-        with self._announced(), trace as folder:
-            self._recording.close()
-            self._mark.close()  # after the profiler, so that an unfinished step does not count
-            if self._finished - FIRST + 1 >= FEWEST_PROFILED:
+        with self._eval_phase(), trace as folder:
+            self._trial_profiler.close()
+            # Close the marker after the profiler, so that an unfinished step does not count.
+            self._step_marker.close()
+            profiled_steps = self._finished_steps - FIRST_PROFILED_STEP + 1
+            if profiled_steps >= FEWEST_PROFILED:
                 (file,) = Path(folder).rglob("*.xplane.pb")
-                self._share = exposed_share(self._framework.events(file))
+                self._communication_share = exposed_share(self._framework.events(file))
 
-    def _guarded(self, action: Callable[[], None]) -> None:
+    def _run_without_raising(self, action: Callable[[], None]) -> None:
+        """Run an action of the profiler. If it fails, drop the profile and print a warning."""
         try:
             action()
         except Exception as error:
-            self._trace = None
+            self._trace_folder = None
             with contextlib.suppress(Exception):
-                self._recording.close()
+                self._trial_profiler.close()
             print(
                 "keepstep: Training continues, but this trial could not measure communication: "
                 f"{error!r}",
@@ -136,8 +142,11 @@ class TrialTracer(StepTracer):
                 flush=True,
             )
 
-    def _announced(self) -> contextlib.ExitStack:
-        """Starting and stopping may take longer than timeouts.hang_s."""
+    def _eval_phase(self) -> contextlib.ExitStack:
+        """Show the phase "eval" until the result is closed.
+
+        Starting and stopping the profiler may take longer than timeouts.hang_s allows a step.
+        """
         ending = contextlib.ExitStack()
         self._status_page.phase(RankPhase.EVAL)
         ending.callback(self._status_page.phase, RankPhase.STEP)

@@ -13,7 +13,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.common.stopwatch import CHECKPOINT, STOPWATCH
 from keepstep.frameworks.base import FrameworkAdapter
@@ -23,8 +23,11 @@ from keepstep.snapshot.async_copy.copy_thread import AsyncCopy, CopyThread
 from keepstep.snapshot.async_copy.mutation_guard import MutationGuard, OptimizerTensors, SteadySplit
 from keepstep.snapshot.writing.draft import SnapshotDraft
 
-PROBATION = 2  # updates
-PATIENCE_S = 1.0  # for a device, after the script has failed
+if TYPE_CHECKING:
+    import torch
+
+PROBATION_UPDATES = 2
+PATIENCE_S = 1.0  # how long we wait for a device after the script has failed
 CHANGED = (
     "Your script changed {path} after run.step of step {step}, "
     f"outside of an optimizer's step. No wrong snapshot was kept. {COPIES_BLOCK}. "
@@ -36,114 +39,139 @@ FAILED = (
 
 
 class BackgroundCopier:
-    """Copies a stage's snapshots in a thread, and is their ``CopyGate``. A flight is one such copy.
+    """Copies a stage's snapshots in a thread during the next step. A "flight" is one such copy.
 
-    ``is_large``: its state is worth a copy in the background. ``problem`` says why copies block
+    It is also their ``CopyGate``: the framework calls it before it changes or uses the tensors. The
+    first flights are "on probation": we check that the script changes nothing before the update.
+
+    ``is_large``: the state is worth a copy in the background. ``problem`` says why copies block
     anyway.
     """
 
     def __init__(self, framework: FrameworkAdapter) -> None:
         self._framework = framework
-        self._threshold = background_bytes()
+        self._threshold_bytes = background_bytes()
         self.is_large = False
         self.problem: str | None = None
         self.flight: AsyncCopy | None = None
         self.is_typical = False  # the newest flight costs what later ones will
         self._thread: CopyThread | None = None
-        self._probation = PROBATION
-        self._on_probation: tuple[int, MutationGuard] | None = None  # with its step
-        self._split: SteadySplit | None = None  # of the newest flight
-        self._blocks_once = False
+        self._probation_updates_left = PROBATION_UPDATES
+        self._copy_on_probation: tuple[int, MutationGuard] | None = None  # (step, guard)
+        self._split: SteadySplit | None = None  # which arrays the newest flight left to the thread
+        self._next_copy_blocks = False
         # The writer's ``shape_changes`` when the state was too small.
-        self._sized_for: int | None = None
-        self._devices: set[Any] = set()
-        self._streams: set[Any] = set()  # that have changed the tensors since the last flight
-        self._holds: deque[tuple[Any, Any]] = deque(maxlen=64)  # events around the waits of streams
+        self._too_small_at_shape_changes: int | None = None
+        self._devices: set[torch.device] = set()
+        # These streams have changed the tensors since the last flight.
+        self._updating_streams: set[torch.Stream] = set()
+        # Each pair of events marks the start and the end of a stream's wait for a copy.
+        self._stream_wait_events: deque[tuple[torch.Event, torch.Event]] = deque(maxlen=64)
         self._hooks: ExitStack | None = None
-        self._process = os.getpid()
+        self._owner_pid = os.getpid()
         self._lock = threading.RLock()  # reentrant, because a signal handler may use ``.data``
         self.before_change = STOPWATCH.timed(CHECKPOINT, self._before_change)
 
     def steady(self, parts: dict[str, Any], shape_changes: int) -> OptimizerTensors | None:
-        """Return the tensors that a thread may copy; None if this snapshot must block.
+        """Return the tensors that a thread may copy, or None if this snapshot must block.
 
-        Call it after ``wait_for_copy``.
+        Only an optimizer's update changes them. ``shape_changes`` counts how often the state's
+        layout has changed. Call it after ``wait_for_copy``.
         """
-        if os.getpid() != self._process:  # a fork has neither the thread nor the gate
+        if os.getpid() != self._owner_pid:  # a fork has neither the thread nor the gate
             return None
-        self._examine(counts=False)
-        if self._threshold is None or self.problem or self._sized_for == shape_changes:
+        self._check_probation(before_update=False)
+        if (
+            self._threshold_bytes is None
+            or self.problem
+            or self._too_small_at_shape_changes == shape_changes
+        ):
             return None
-        owned = self._framework.steady(parts)
-        if not self.is_large and owned is not None:
-            self.is_large = sum(tensor.nbytes for tensor in owned.tensors) >= self._threshold
-        self._sized_for = None if self.is_large else shape_changes
-        blocks = self._blocks_once
-        self._blocks_once = False
-        return owned if self.is_large and not blocks else None
+        optimizer_tensors = self._framework.steady(parts)
+        if not self.is_large and optimizer_tensors is not None:
+            self.is_large = (
+                sum(tensor.nbytes for tensor in optimizer_tensors.tensors) >= self._threshold_bytes
+            )
+        self._too_small_at_shape_changes = None if self.is_large else shape_changes
+        must_block = self._next_copy_blocks
+        self._next_copy_blocks = False
+        return optimizer_tensors if self.is_large and not must_block else None
 
     def start(
-        self, draft: SnapshotDraft, owned: OptimizerTensors, commit: Callable[[], None]
+        self, draft: SnapshotDraft, optimizer_tensors: OptimizerTensors, commit: Callable[[], None]
     ) -> bool:
-        """Start a flight. Return False if the snapshot must block after all."""
-        if not (self._split and self._split.fits(draft.arrays, draft.specs, owned)):
-            self._split = SteadySplit(draft.arrays, draft.specs, owned)
-        if not self._split.is_most:
+        """Start copying ``draft`` in the background, and call ``commit`` when that is done.
+
+        Return False if the snapshot must block after all.
+        """
+        if not (self._split and self._split.fits(draft.arrays, draft.specs, optimizer_tensors)):
+            self._split = SteadySplit(draft.arrays, draft.specs, optimizer_tensors)
+        if not self._split.is_most:  # too much of the state would have to be copied at once anyway
             return False
         self._hooks = self._hooks or self._framework.announce(self)
         if self._hooks is None:
             return False
-        self._follow_updates(draft.devices)
-        whole = self._probation > 0 or draft.header.pinned  # a checkpoint outlives the job
+        self._sync_streams_with_updates(draft.devices)
+        # A pinned snapshot gets the full check too, because it becomes a checkpoint, which outlives
+        # the job.
+        checks_all_values = self._probation_updates_left > 0 or draft.header.pinned
         try:
             self._thread = self._thread or CopyThread()
             with sys.modules["torch"].no_grad():
-                steady = MutationGuard(self._split, draft.arrays, owned, whole)
-                self.flight = AsyncCopy(draft, steady, commit, self._thread)
+                guard = MutationGuard(
+                    self._split, draft.arrays, optimizer_tensors, checks_all_values
+                )
+                self.flight = AsyncCopy(draft, guard, commit, self._thread)
         except RuntimeError:
             # Out of memory or threads. A broken device fails in the blocking copy too.
             return False
-        self.is_typical = not whole
-        self._on_probation = (draft.header.step, steady) if self._probation else None
+        self.is_typical = not checks_all_values
+        self._copy_on_probation = (
+            (draft.header.step, guard) if self._probation_updates_left else None
+        )
         return True
 
-    def _follow_updates(self, devices: set[Any]) -> None:
+    def _sync_streams_with_updates(self, devices: set[torch.device]) -> None:
         """Make the current streams wait for all updates so far."""
         accelerator = sys.modules["torch"].accelerator
         for device in devices - self._devices:
             accelerator.synchronize(device)  # we don't know yet on which streams the script updates
         self._devices = self._devices | devices
-        streams = self._streams
-        self._streams = set()
+        streams = self._updating_streams
+        self._updating_streams = set()
         for stream in streams:
             current = accelerator.current_stream(stream.device)
             if stream != current:
                 current.wait_stream(stream)
 
     def wait_for_copy(self) -> AsyncCopy | None:
-        """Wait for the flight to end, and return it if there is one."""
+        """Wait for the running copy, note its problems, and return it. None if none runs."""
         flight = self.flight
-        if flight is None or os.getpid() != self._process:
+        if flight is None or os.getpid() != self._owner_pid:
             return None
         flight.join()
         self.flight = None
         step = flight.draft.header.step
         if flight.changed:
-            self._changed(flight.changed, step)
+            self._note_unexpected_change(flight.changed, step)
         elif isinstance(flight.error, OSError):  # a blocking copy knows what to do without memory
-            self._blocks_once = True
+            self._next_copy_blocks = True
         elif flight.error:
             self.problem = self.problem or FAILED.format(step=step, error=repr(flight.error))
         if flight.download:
-            self._holds.extend(flight.download.holds.values())
-        while self._holds and self._holds[0][1].query():
-            begun, ended = self._holds.popleft()
-            flight.stall_s += begun.elapsed_time(ended) / 1000
+            self._stream_wait_events.extend(flight.download.holds.values())
+        # Add up how long streams have waited for copies. A later call counts unfinished waits.
+        while self._stream_wait_events:
+            start_event, end_event = self._stream_wait_events[0]
+            if not end_event.query():
+                break
+            self._stream_wait_events.popleft()
+            flight.stall_s += start_event.elapsed_time(end_event) / 1000  # from milliseconds
         return flight
 
     def close(self) -> None:
         """Remove the hooks, and end the thread. A copy that still runs gets little time."""
-        if self._thread and os.getpid() == self._process:
+        if self._thread and os.getpid() == self._owner_pid:
             self._thread.stop()
             if self.flight:
                 self.flight.abandon(PATIENCE_S)
@@ -154,55 +182,59 @@ class BackgroundCopier:
         self.flight = None
         self._thread = None
         self._hooks = None
-        self._on_probation = None
+        self._copy_on_probation = None
 
     # -- the gate. Any thread may call it, and a fork has no copy to wait for
 
     def _before_change(self) -> None:
-        if self._hooks is None or os.getpid() != self._process:
+        """Make a change of the tensors wait for the running copy, and note its streams."""
+        if self._hooks is None or os.getpid() != self._owner_pid:
             return
         if not self.problem:
-            self._streams.update(self._current_streams())
+            self._updating_streams.update(self._current_streams())
         flight = self.flight
         if flight:
             flight.wait()
-        self._examine(counts=True)
+        self._check_probation(before_update=True)
 
     def before_use(self, start: int, end: int) -> None:
+        """Wait for the running copy if it reads any of the addresses from ``start`` to ``end``."""
         flight = self.flight
-        if flight and os.getpid() == self._process and flight.reads(start, end):
+        if flight and os.getpid() == self._owner_pid and flight.reads(start, end):
             flight.join()
 
     def before_capture(self) -> None:
-        if os.getpid() == self._process:
+        """Wait until the copy thread no longer uses the device, and finish any probation check."""
+        if os.getpid() == self._owner_pid:
             flight = self.flight
             if flight:
                 flight.join()
-            self._examine(counts=False)
+            self._check_probation(before_update=False)
 
-    def _examine(self, counts: bool) -> None:
+    def _check_probation(self, before_update: bool) -> None:
         """Compare the tensors on probation with what they were in ``run.step``.
 
-        ``counts``: an update follows.
+        Only a check ``before_update`` counts toward the end of the probation.
         """
         with self._lock:
-            examined = self._on_probation
-            self._on_probation = None
-            if examined is None:
+            on_probation = self._copy_on_probation
+            self._copy_on_probation = None
+            if on_probation is None:
                 return
             if self.flight:
                 self.flight.join()
-            step, guard = examined
+            step, guard = on_probation
             with suppress(RuntimeError):  # then the probation goes on
-                path = guard.change(self._current_streams())
-                if path:
-                    self._changed(path, step)
-                if counts:
-                    self._probation -= 1
+                changed_path = guard.change(self._current_streams())
+                if changed_path:
+                    self._note_unexpected_change(changed_path, step)
+                if before_update:
+                    self._probation_updates_left -= 1
 
-    def _current_streams(self) -> list[Any]:
+    def _current_streams(self) -> list[torch.Stream]:
         return list(map(sys.modules["torch"].accelerator.current_stream, self._devices))
 
-    def _changed(self, path: str, step: int) -> None:
+    def _note_unexpected_change(self, path: str, step: int) -> None:
+        """Make all later copies block, because the script has changed the array at ``path``."""
         name = path.removeprefix("shared/").removeprefix("own/parts/").partition("/pieces/")[0]
         self.problem = self.problem or CHANGED.format(path=name, step=step)

@@ -40,7 +40,11 @@ _UNREADABLE = (*CAPTURE_ERRORS, PatchMismatch, RuntimeError, OSError)
 
 
 class ReplicaDigester:
-    """Publishes the digests of this rank's replica during one stage."""
+    """Publishes the digests of this rank's replica during one stage.
+
+    A replica is a rank's copy of the state that should be equal on all ranks. If the digests
+    differ, the agent orders a "separation": from then on, each rank saves its whole replica.
+    """
 
     def __init__(
         self, environment: RankConfig, framework: FrameworkAdapter, stage: TrainingStage
@@ -49,76 +53,86 @@ class ReplicaDigester:
         self._place = environment.place
         self._framework = framework
         self._stage = stage
-        self._separation = self._shm and NodeFiles(self._shm).separate_replicas()
-        self._exists = self._place.world_size > 1
+        self._separation_order_file = self._shm and NodeFiles(self._shm).separate_replicas()
+        self._has_replica = self._place.world_size > 1
         self.separate_from: int | None = None  # see ``ReplicaDigest``
-        self._published: ReplicaDigest | None = None
-        self._values: list[Any] = []  # see ``WeightsWatch.copy_values``, after the last step
+        self._last_digest: ReplicaDigest | None = None
+        self._weights_after_step: list[Any] = []  # from ``WeightsWatch.copy_values``
 
     def resume(self, own: RankLocalState) -> None:
-        if own.has_own_replica and self._separation and self._exists:
+        """Keep the replicas separate if the restored snapshot holds this rank's whole replica."""
+        if own.has_own_replica and self._separation_order_file and self._has_replica:
             self.separate_from = 0
             with contextlib.suppress(OSError):
-                self._separation.touch()  # for later stages
+                self._separation_order_file.touch()  # for later stages
 
     def step_finished(self) -> None:
-        if self._exists:
+        """Publish a digest at the early steps, and keep weights that show later edits."""
+        if self._has_replica:
             if self._stage.steps in EARLY_STEPS:
-                self._publish_live()
+                self._capture_and_publish()
             with contextlib.suppress(*_UNREADABLE):
-                self._values = self._stage.weights.copy_values()
+                self._weights_after_step = self._stage.weights.copy_values()
 
     def mark_snapshot(self, shared: dict[str, Any], own: RankLocalState) -> None:
-        """Make a snapshot hold the whole replica, once the agent has asked for that.
+        """Mark a snapshot to hold this rank's whole replica, once the agent has ordered that.
 
-        If the adapter has, replicas differ on purpose.
+        ``shared`` and ``own`` are its replicated and its rank-local state. If the framework's
+        adapter has already set that mark, the replicas differ on purpose, and are not compared.
         """
         has_peers = self._place.world_size > 1
-        self._exists = has_peers and any(shared.values()) and not own.has_own_replica
-        if self._exists and self.separate_from is None and self._is_separation_ordered():
+        self._has_replica = has_peers and any(shared.values()) and not own.has_own_replica
+        if self._has_replica and self.separate_from is None and self._is_separation_ordered():
             self.separate_from = self._stage.job_steps
         if self.separate_from is not None:
             own.has_own_replica = True
-        if self._exists or self._published:
+        if self._has_replica or self._last_digest:
             return
         if self._stage.stepped and self._is_separation_ordered():
             # The order was meant for an earlier stage, but all checkpoints wait for an answer.
             with contextlib.suppress(OSError):
                 step = self._stage.job_steps
-                self._announce({}, DigestOccasion.TRAINING, fingerprinted=0, separate_from=step)
+                self._publish_digests(
+                    {}, DigestOccasion.TRAINING, fingerprinted=0, separate_from=step
+                )
 
     def _is_separation_ordered(self) -> bool:
-        return self._separation is not None and os.access(self._separation, os.F_OK)
+        return self._separation_order_file is not None and os.access(
+            self._separation_order_file, os.F_OK
+        )
 
     def check_snapshot(
         self, shared: dict[str, Any], may_be_stored: bool, is_regular: bool = True
     ) -> float:
-        """Publish a digest if this snapshot needs one, and return the seconds.
+        """Publish a digest if this snapshot needs one, and return the seconds that this took.
 
-        Call it before the snapshot is complete.
+        It needs one if it may become a checkpoint (``may_be_stored``), or is the first after a
+        separation. ``is_regular``: no other code has run since the step. Call it before the
+        snapshot is complete.
         """
-        begun = time.perf_counter()
-        announced_from = self._published.separate_from if self._published else None
-        is_announced = self.separate_from == announced_from
-        if self._exists and (may_be_stored or not is_announced):
+        started_at = time.perf_counter()
+        announced_from = self._last_digest.separate_from if self._last_digest else None
+        is_separation_announced = self.separate_from == announced_from
+        if self._has_replica and (may_be_stored or not is_separation_announced):
             with contextlib.suppress(*_UNREADABLE):
-                self._publish(shared, is_edited=not is_regular and self._is_edited())
-        return time.perf_counter() - begun
+                self._digest_and_publish(shared, is_edited=not is_regular and self._is_edited())
+        return time.perf_counter() - started_at
 
     def check_last_step(self) -> None:
         """Publish a digest for the last step's ordinary snapshot, if the state is unchanged."""
-        if self._exists and not (self._published and self._published.step == self._stage.job_steps):
+        is_published = self._last_digest and self._last_digest.step == self._stage.job_steps
+        if self._has_replica and not is_published:
             with contextlib.suppress(*_UNREADABLE):
                 if not (self._stage.next_step_has_begun() or self._is_edited()):
-                    self._publish_live()
+                    self._capture_and_publish()
 
-    def _publish_live(self) -> None:
+    def _capture_and_publish(self) -> None:
         with contextlib.suppress(*_UNREADABLE):
             shared, own = self._framework.capture(self._stage.parts)
             if not own.has_own_replica:
-                self._publish(shared, is_edited=False)
+                self._digest_and_publish(shared, is_edited=False)
 
-    def _publish(self, shared: dict[str, Any], is_edited: bool) -> None:
+    def _digest_and_publish(self, shared: dict[str, Any], is_edited: bool) -> None:
         skeleton, leaves = flatten_tree(shared)
         if not (leaves and self._shm):
             return
@@ -127,25 +141,27 @@ class ReplicaDigester:
         )
         arrays[OTHER_VALUES] = digest_bytes(json.dumps(skeleton).encode())
         occasion = DigestOccasion.EDITED if is_edited else self._find_occasion()
-        self._announce(arrays, occasion, fingerprinted, self.separate_from)
+        self._publish_digests(arrays, occasion, fingerprinted, self.separate_from)
 
-    def _announce(
+    def _publish_digests(
         self,
         arrays: ArrayDigests,
         occasion: DigestOccasion,
         fingerprinted: int,
         separate_from: int | None,
     ) -> None:
+        """Publish the digests of the single arrays, and one of them all, for the current step."""
         assert self._shm is not None
         step = self._stage.job_steps
-        start = self._stage.steps_elsewhere or 0
+        stage_start = self._stage.steps_elsewhere or 0
         value = digest_bytes(json.dumps(arrays).encode())
-        self._published = ReplicaDigest(
-            self._place.generation, step, value, occasion, fingerprinted, separate_from, start
+        self._last_digest = ReplicaDigest(
+            self._place.generation, step, value, occasion, fingerprinted, separate_from, stage_start
         )
-        publish_digest(self._shm, self._place.rank, self._published, arrays)
+        publish_digest(self._shm, self._place.rank, self._last_digest, arrays)
 
     def _find_occasion(self) -> DigestOccasion:
+        """Return in which situation a digest is taken now, which may explain a difference."""
         steps = self._stage.steps
         is_early_or_separate = steps <= EARLY_STEPS[-1] or self.separate_from is not None
         if is_early_or_separate and self._framework.ranks_may_drift(self._stage.parts):
@@ -159,7 +175,9 @@ class ReplicaDigester:
         They use ``.data``, whose changes torch does not count.
         """
         weights = self._stage.weights
-        return weights.changed_since_step() or not trees_equal(self._values, weights.copy_values())
+        return weights.changed_since_step() or not trees_equal(
+            self._weights_after_step, weights.copy_values()
+        )
 
 
 def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], int]:
@@ -167,15 +185,15 @@ def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], in
 
     Raises StateError for an array that no snapshot can hold.
     """
-    filled = [(path, array) for path, array in leaves if describe_leaf(path, array).size]
+    nonempty = [(path, array) for path, array in leaves if describe_leaf(path, array).size]
     on_devices = {
         index: array
-        for index, (_, array) in enumerate(filled)
+        for index, (_, array) in enumerate(nonempty)
         if is_torch_tensor(array) and not array.is_cpu
     }
     fingerprints = fingerprint_tensors(on_devices) if on_devices else {}
     digests = {}
-    for index, (path, array) in enumerate(filled):
+    for index, (path, array) in enumerate(nonempty):
         if index in fingerprints:
             digests[path] = digest_bytes(repr(fingerprints[index]).encode())
         else:
@@ -184,6 +202,7 @@ def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], in
 
 
 def _digest_on_host(array: Any) -> int:
+    """Return the digest of an array's bytes. Raises ValueError if its memory was freed."""
     import numpy as np
 
     if is_torch_tensor(array):

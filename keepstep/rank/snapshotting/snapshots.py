@@ -1,6 +1,6 @@
 """Decides when a stage takes a snapshot, and takes it.
 
-Little memory costs snapshots. Too little for one ends the rank.
+With little shared memory, a rank takes fewer snapshots. With too little for one, it ends.
 
 Each snapshot walks the state again. A cached list of tensors would miss hooks of ``state_dict``,
 and keep memory alive that the script has freed.
@@ -84,7 +84,12 @@ class RepeatUnfinished(StateUnavailable):
 
 
 class StageSnapshotter:
-    """The snapshots of one stage. ``writer`` is None outside a job, and before ``run.restore``."""
+    """Decides when one stage (a training) takes a snapshot into shared memory, and takes it.
+
+    A pinned snapshot is kept until it is stored as a checkpoint. A regular one is taken in
+    ``run.step``, before other code can change the state. ``writer`` is None outside a job, and
+    before ``run.restore``.
+    """
 
     def __init__(
         self,
@@ -103,44 +108,49 @@ class StageSnapshotter:
         self._reporter = reporter
         self.writer: SnapshotWriter | None = None
         self.interval = SnapshotInterval(environment.snapshot_every, agreed=agreement.common)
-        # The job's steps of this stage's newest snapshot, and of its loop's newest.
+        # The job's step of this stage's newest snapshot, and of its newest regular one.
         self.newest_step = 0
         self.regular_step = 0
-        self.overdue = False  # a snapshot was due while ranks were out of step
+        self.overdue = False  # a snapshot is due, but could not be taken yet
         self.is_optional = False  # training goes on if not even the first one fits
         self.is_guarded = False  # a trainer steps down if its state cannot be saved
         self._pin_overdue = False
         self._undecided_step: int | None = None  # step whose interval decision has not arrived yet
         self._shape_changes = 0  # writer.shape_changes when the structure was last compared
-        self._slots = SLOTS  # number that fit into memory, as last reported
+        self._reported_slot_limit = SLOTS  # how many fit into memory
         self.background = BackgroundCopier(framework)
         self.verifier = ResumeVerifier(environment, framework, stage, reporter.status_page)
-        self._replica = ReplicaDigester(environment, framework, stage)
-        self._start_s = 0.0  # how long it took to start the copy in the background
-        # The first step after a restart that has kept the interval.
-        self._resumed_at: int | None = None
+        self._replica_digester = ReplicaDigester(environment, framework, stage)
+        self._background_start_s = 0.0  # how long it took to start the newest copy
+        # This is set only if the restart has kept the interval.
+        self._first_step_after_resume: int | None = None
         # The step of the newest state before the restart. Steps up to it are repeated on purpose.
-        self._reached_step = 0
+        self._step_before_restart = 0
         # The agent pins that state until all ranks have given their verdict.
-        self._may_be_held = False
+        self._agent_may_hold_old_step = False
 
     @property
     def is_repeating(self) -> bool:
-        """Whether some steps were repeated on purpose, but not all.
+        """Whether this process has repeated some of the steps from before a restart, but not all.
 
-        A stop would leave the script's own files at an older step.
+        A stop now would leave the script's own files at an older step.
         """
-        return self._stage.stepped and self._stage.job_steps < self._reached_step
+        return self._stage.stepped and self._stage.job_steps < self._step_before_restart
 
     def open_writer(self, is_resumed: bool) -> None:
+        """Create ``writer``. ``is_resumed``: the stage has loaded a saved state.
+
+        A restart may go back on purpose, to repeat steps and so verify the resume. The writer then
+        keeps the newest snapshot from before the restart. Raises RepeatUnfinished.
+        """
         environment = self._environment
         restore = self._environment.restore
         step = self._stage.job_steps
         assert environment.shm is not None
         if is_resumed and restore and restore.step == step:
             step = restore.newest_step or step
-            self._reached_step = step
-            self._may_be_held = True
+            self._step_before_restart = step
+            self._agent_may_hold_old_step = True
         elif restore and step < (restore.newest_step or 0):
             # A new writer would discard that step, from which the ranks now restart.
             raise RepeatUnfinished(
@@ -148,27 +158,33 @@ class StageSnapshotter:
             )
         self.writer = SnapshotWriter(environment.shm, environment.place, step, environment.neighbor)
 
-    def resume(self, own: RankLocalState) -> None:
+    def resume(self, restored: RankLocalState) -> None:
         """Go on with the interval from before the restart.
 
         Rank 0 confirms it, because ranks may have saved different ones.
         """
-        self._replica.resume(own)
-        every = own.attached.get(INTERVAL)
-        if self.interval.auto and every:
-            self.interval.every = every
-            self._resumed_at = self._stage.job_steps + 1
-            self.overdue = True  # a new node's neighbor has nothing of it yet
+        self._replica_digester.resume(restored)
+        saved_interval = restored.attached.get(INTERVAL)
+        if self.interval.auto and saved_interval:
+            self.interval.every = saved_interval
+            self._first_step_after_resume = self._stage.job_steps + 1
+            self.overdue = True  # the neighbor of a new node has no copy yet
 
     def agree_on_interval(self) -> None:
-        """Keep an automatic interval the same on all ranks. Call it after each step."""
+        """Keep an automatic interval the same on all ranks. Call it after each step.
+
+        Rank 0 publishes a decision at certain steps. All ranks read it LAG_STEPS later, and ask
+        again after each step until it has arrived.
+        """
         if not self.interval.auto or self.writer is None:
             return
         step = self._stage.job_steps
-        if is_decision_step(step) or step == self._resumed_at:
+        if is_decision_step(step) or step == self._first_step_after_resume:
             self._agreement.post_interval(step, self.interval.decide())
         lagged_step = step - LAG_STEPS
-        if lagged_step > 0 and (is_decision_step(lagged_step) or lagged_step == self._resumed_at):
+        if lagged_step > 0 and (
+            is_decision_step(lagged_step) or lagged_step == self._first_step_after_resume
+        ):
             self._undecided_step = lagged_step
         if self._undecided_step is not None:
             every = self._agreement.interval(self._undecided_step)
@@ -184,71 +200,78 @@ class StageSnapshotter:
             self.wait_for_copy()
         stage = self._stage
         status_page = self._reporter.status_page
-        every = self._environment.every_steps
+        checkpoint_every = self._environment.every_steps
         assert status_page is not None
-        self._replica.step_finished()
+        self._replica_digester.step_finished()
         step = stage.job_steps
         flight = self.background.flight
-        # The snapshot from before the restart serves this stage.
-        if step == self._reached_step == self.writer.newest:
+        # The repeated steps have caught up, so the snapshot from before the restart serves again.
+        if step == self._step_before_restart == self.writer.newest:
             self.newest_step = step
             self.regular_step = step
             return
-        if step < self._reached_step:
+        if step < self._step_before_restart:
             return
-        # The coordinator gives up on a pin that is two steps late.
+        # Finish a pinned copy now: the coordinator gives up on a pin that is two steps late.
         if flight and (flight.has_ended or flight.draft.header.pinned):
             self.wait_for_copy()
         if not self.background.flight:
-            is_checkpoint_near = every is not None and -step % every <= PIN_LEAD
+            # ``-step % n`` is the number of steps until the next multiple of n.
+            is_checkpoint_near = (
+                checkpoint_every is not None and -step % checkpoint_every <= PIN_LEAD
+            )
             self.writer.tend(is_checkpoint_near or status_page.checkpoint_request >= step)
-        pin = (every is not None and step % every == 0) or status_page.checkpoint_request == step
+        is_periodic_checkpoint = checkpoint_every is not None and step % checkpoint_every == 0
+        pin = is_periodic_checkpoint or status_page.checkpoint_request == step or self._pin_overdue
+        if step == self._step_before_restart:  # storage has that one
+            pin = False
         self.overdue = self.overdue or self.interval.due(step)
-        pin = (pin or self._pin_overdue) and step != self._reached_step  # storage has that one
         self._pin_overdue = pin and stage.delays_snapshot
         if stage.delays_snapshot:
             if self._agreement.stop_at == step:
                 self.overdue = True
             return
-        verdict = self.writer.verdict()
-        stops = self._agreement.stop_at == step
+        verdict = self.writer.verdict()  # None unless the agents protect this state in rounds
+        is_stop_step = self._agreement.stop_at == step
         due = self.overdue
         if not due and verdict is not None:
             due = is_behind(verdict, step, self.interval.every)
-        due = due or self._is_before_last(step, status_page.pause_request)
+        due = due or self._precedes_stop_step(step, status_page.pause_request)
         # Ranks that do not wait for each other may be steps apart, and no step would be complete on
         # all. Then only pinned snapshots help.
         if due and (self._framework.ranks_may_drift(stage.parts) or stage.feeds.may_clear_up()):
             due = False
-        if pin or stops or due:
-            self._take_in_loop(pin or (stops and verdict is not None), is_last=stops)
+        if pin or is_stop_step or due:
+            self._take_in_loop(pin or (is_stop_step and verdict is not None), is_last=is_stop_step)
 
     def _take_in_loop(self, pin: bool, is_last: bool) -> None:
         """Take a regular snapshot. Raises NoRoomForSnapshots, unless training may go on."""
         self.overdue = False
-        is_staged = self._is_staged()
+        has_staged_checkpoint = self._has_staged_checkpoint()
         try:
-            self._take(pin, is_regular=True, is_last=is_last)
+            self._take_snapshot(pin, is_regular=True, is_last=is_last)
         except NoRoomForSnapshots as error:
             # Saving each replica was our own choice, which must not end the job.
-            has_grown = self._replica.separate_from is not None
+            saves_whole_replica = self._replica_digester.separate_from is not None
             is_dispensable = self.is_optional and not self.newest_step
-            if self._environment.unprotected or has_grown or is_dispensable:
-                self._give_up(error)
+            if self._environment.unprotected or saves_whole_replica or is_dispensable:
+                self._disable_snapshots(error)
                 publish_protection(self._environment, NO_ROOM)
                 return
             self.overdue = True
-            if not is_staged:
+            if not has_staged_checkpoint:  # otherwise try again once the agent has freed that
                 raise
 
-    def _is_before_last(self, step: int, pause_step: int) -> bool:
-        """Whether the ranks stop after the next step, which a resume may repeat to verify itself.
+    def _precedes_stop_step(self, step: int, pause_step: int) -> bool:
+        """Return whether to snapshot this step because the ranks stop after the next one.
+
+        A resume can then repeat that next step to verify itself.
 
         This ignores earlier verdicts. They may differ between ranks, which would then overwrite
         their only common snapshot.
         """
         assert self.writer is not None
-        has_capacity = self.writer.newest > 0
+        has_capacity = self.writer.newest > 0  # an earlier snapshot has fit
         stops_next = step + 1 in (self._agreement.stop_at, pause_step)
         return self._environment.verifies and has_capacity and stops_next
 
@@ -257,7 +280,7 @@ class StageSnapshotter:
         shared, own = self._stage.capture()
         flatten_tree({"shared": shared, "own": own.tree()})
 
-    def _is_staged(self) -> bool:
+    def _has_staged_checkpoint(self) -> bool:
         """Whether the restored checkpoint still takes memory.
 
         The agent frees that soon after the first step.
@@ -280,14 +303,16 @@ class StageSnapshotter:
         self.wait_for_copy()
         # In any other phase, a long wait would count as a hang.
         if self._reporter.current_phase is RankPhase.SAVE and not is_final:
-            writer.await_slot(self._reached_step)
+            writer.await_slot(self._step_before_restart)
         try:
-            self._take(pin, is_regular, is_last=True)
+            self._take_snapshot(pin, is_regular, is_last=True)
+            # ``writer.limit`` is the number of slots that fit into memory, and 0 once snapshots are
+            # off.
             if is_final and writer.limit and writer.newest < step:
                 writer.force_free_slot()
-                self._take(pin, is_regular, is_last=True)
+                self._take_snapshot(pin, is_regular, is_last=True)
         except NoRoomForSnapshots as error:
-            self._give_up(error)
+            self._disable_snapshots(error)
         if writer.limit and writer.newest < step:
             self._reporter.warn(
                 EventReason.SNAPSHOTS_DEGRADED,
@@ -302,15 +327,16 @@ class StageSnapshotter:
         self.writer.pin_newest()
 
     def digest_last_step(self) -> None:
-        """Have the replicas in an ordinary snapshot of the last step compared.
+        """Publish a replica digest for the last step, if its newest snapshot may lack one.
 
-        Call ``wait_for_copy`` first.
+        The ranks' replicas can then be compared. Call ``wait_for_copy`` first.
         """
         is_saved = self.writer is not None and self.writer.newest == self._stage.job_steps
         if is_saved and self._stage.stepped:
-            self._replica.check_last_step()
+            self._replica_digester.check_last_step()
 
-    def _give_up(self, error: NoRoomForSnapshots) -> None:
+    def _disable_snapshots(self, error: NoRoomForSnapshots) -> None:
+        """Go on without snapshots, because none fits into memory, and warn the user."""
         assert self.writer is not None
         self.writer.limit = 0
         text = (
@@ -328,16 +354,18 @@ class StageSnapshotter:
         if flight:
             assert self.writer is not None
             step = flight.draft.header.step
-            if self.writer.newest == step:
+            if self.writer.newest == step:  # the copy was committed
                 self.newest_step = step
                 self.regular_step = step
             elif flight.draft.header.pinned:
-                # Scripts like to swap weights for an evaluation just when a checkpoint is due.
+                # The copy for a checkpoint was dropped, so pin a later step. Scripts like to swap
+                # weights for an evaluation just when a checkpoint is due.
                 self._pin_overdue = True
+            # Tell the automatic interval what the copy has cost.
             if flight.download:
                 self.interval.observe_backlog(flight.backlog_s)
             if self.background.is_typical and not flight.draft.cold:
-                self.interval.observe_stall(self._start_s + flight.stall_s)
+                self.interval.observe_stall(self._background_start_s + flight.stall_s)
         if self.writer is not None:
             self.writer.recreate_slots()
         self._warn_if_copies_block()
@@ -346,68 +374,85 @@ class StageSnapshotter:
         if self.background.problem:
             self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, "blocking", self.background.problem)
 
-    def _take(self, pin: bool, is_regular: bool, is_last: bool) -> None:
+    def _take_snapshot(self, pin: bool, is_regular: bool, is_last: bool) -> None:
+        """Take a snapshot of the current step, in the background if possible, or skip it.
+
+        ``pin``: keep it for a checkpoint. ``is_regular``: no other code has run since the step.
+        ``is_last``: no step follows, so the copy must block. Raises NoRoomForSnapshots, StateError.
+        """
         writer = self.writer
         assert writer is not None
-        if self.background.flight and not (pin or is_last) and writer.verdict() is not None:
-            return  # its round has not even begun
+        is_required = pin or is_last
+        if self.background.flight and not is_required and writer.verdict() is not None:
+            return  # the previous copy still runs, so its round has not even begun
         self.wait_for_copy()
-        if self._may_be_held and (pin or is_last):
-            self._await_release(writer)
+        if self._agent_may_hold_old_step and is_required:
+            self._wait_for_held_step(writer)
         if not writer.accepts_snapshot(self._stage.job_steps, pin, is_last):
             return
         if self.is_guarded and self._agreement.abandonment(self._stages.begun):
-            self.probe()  # this rank may know the cause too
+            # Another rank cannot save its state. If this one cannot either, raise our own error.
+            self.probe()
             # More snapshots would overwrite the last one that all ranks have.
             raise StateError("the log of another rank says why")
         if is_last:
             self.verifier.sample_weights()
         else:
             self.verifier.snapshot_begins(writer.list_steps(), pin)
+            # A sketch takes two samples: one now, and one after the next step.
             self.interval.observe_sketch(
                 2 * self.verifier.sample_seconds if self._environment.verifies else 0.0
             )
-        begun = time.perf_counter()
-        owned = None if is_last else self.background.steady(self._stage.parts, writer.shape_changes)
+        started_at = time.perf_counter()
+        optimizer_tensors = (
+            None if is_last else self.background.steady(self._stage.parts, writer.shape_changes)
+        )
         self._warn_if_copies_block()
-        if owned and self._start(pin, owned, begun):
+        if optimizer_tensors and self._start_background_copy(pin, optimizer_tensors, started_at):
             return
         if self._reporter.queue:
-            self._drain()
+            self._wait_for_device()
             # A restart from this snapshot never reports these steps again.
             self._reporter.settle_metrics()
         self.verifier.store_sketches()
-        self._save(pin, is_regular, is_last)
+        self._save_blocking(pin, is_regular, is_last)
 
-    def _await_release(self, writer: SnapshotWriter) -> None:
-        """Wait once for the held step, if the agent is about to release it.
+    def _wait_for_held_step(self, writer: SnapshotWriter) -> None:
+        """Wait once until the agent unpins the step from before the restart, if it is about to.
 
-        A rank pins one step at a time, so the held one would cost this checkpoint.
+        It keeps that step until the resume is verified. A rank pins one step at a time, so the held
+        one would cost this checkpoint.
         """
         shm = self._environment.shm
         place = self._environment.place
         assert shm is not None
         verdict = read_verdict(shm, place.rank, place.generation)
-        self._may_be_held = verdict is None
+        self._agent_may_hold_old_step = verdict is None
         if verdict and (verdict.verification is not Verification.DIFFERS or writer.limit < SLOTS):
-            writer.await_unpin(self._reached_step)
+            writer.await_unpin(self._step_before_restart)
 
-    def _drain(self) -> float:
-        """Wait for the device, and return the seconds.
+    def _wait_for_device(self) -> float:
+        """Wait until the device has finished its queued work, and return the seconds.
 
-        It still trains, so they count as training time.
+        The device still trains meanwhile, so they count as training time.
         """
         assert self._reporter.queue is not None
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         self._reporter.queue.drain()
-        waited = time.perf_counter() - begun
-        self.interval.observe_backlog(waited)
-        return waited
+        waited_s = time.perf_counter() - started_at
+        self.interval.observe_backlog(waited_s)
+        return waited_s
 
     @partial(STOPWATCH.timed, CHECKPOINT)
     @_without_gc()
-    def _start(self, pin: bool, owned: OptimizerTensors, begun: float) -> bool:
-        """Start a copy in the background. Return False if the snapshot must block."""
+    def _start_background_copy(
+        self, pin: bool, optimizer_tensors: OptimizerTensors, started_at: float
+    ) -> bool:
+        """Start a copy in the background. Return False if the snapshot must block.
+
+        ``started_at`` is when the snapshot began, by ``perf_counter``. We move it forward by the
+        waits that must not count as the snapshot's cost.
+        """
         writer = self.writer
         metrics = self._reporter.metrics
         step = self._stage.job_steps
@@ -418,24 +463,28 @@ class StageSnapshotter:
             draft = writer.draft(
                 step, *self._stages.pack(shared, own, self._stage.steps), pin, large=True
             )
+        # The device may still write to a tensor in pinned host memory.
         if draft and self._reporter.queue and has_pinned_tensor(draft.arrays):
-            begun += self._drain()
+            started_at += self._wait_for_device()
         if draft is None:
             return False
-        begun += self._replica.check_snapshot(shared, draft.header.pinned)
-        commit = partial(_commit, writer, draft, metrics, self.verifier, own.nonfinite_since)
-        if not self.background.start(draft, owned, commit):
+        started_at += self._replica_digester.check_snapshot(shared, draft.header.pinned)
+        commit = partial(
+            _commit_background_copy, writer, draft, metrics, self.verifier, own.nonfinite_since
+        )
+        if not self.background.start(draft, optimizer_tensors, commit):
             return False
-        self._start_s = time.perf_counter() - begun
-        self._check(shared, own)
+        self._background_start_s = time.perf_counter() - started_at
+        self._warn_about_findings(shared, own)
         return True
 
     @partial(STOPWATCH.timed, CHECKPOINT)
     @_without_gc()
-    def _save(self, pin: bool, is_regular: bool, is_last: bool) -> None:
+    def _save_blocking(self, pin: bool, is_regular: bool, is_last: bool) -> None:
+        """Copy the state into a slot now, and tell the automatic interval what that has cost."""
         stage = self._stage
         writer = self.writer
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         assert writer is not None
         shared, own = self._capture()
         with self._require_capacity():
@@ -447,28 +496,32 @@ class StageSnapshotter:
             )
             if draft:
                 may_be_stored = draft.header.pinned or is_last
-                begun += self._replica.check_snapshot(shared, may_be_stored, is_regular)
+                # The time for a replica's digest does not count as the snapshot's cost.
+                started_at += self._replica_digester.check_snapshot(
+                    shared, may_be_stored, is_regular
+                )
             written = draft and writer.copy(draft)
         if written is not None:
             self.newest_step = stage.job_steps
             if is_regular:
                 self.regular_step = stage.job_steps
             if not written.cold:
-                self.interval.observe_stall(time.perf_counter() - begun)
-        self._check(shared, own)
+                self.interval.observe_stall(time.perf_counter() - started_at)
+        self._warn_about_findings(shared, own)
 
     def _capture(self) -> tuple[dict[str, Any], RankLocalState]:
+        """Return the replicated and the rank-local state, with our own records attached."""
         shared, own = self._stage.capture()
         metrics = self._reporter.metrics
         own.nonfinite_since = metrics.nonfinite_since if metrics else 0
         self.verifier.mark_snapshot(own)
-        self._replica.mark_snapshot(shared, own)
+        self._replica_digester.mark_snapshot(shared, own)
         if self.interval.auto:
             own.attached[INTERVAL] = self.interval.every
         return shared, own
 
-    def _check(self, shared: dict[str, Any], own: RankLocalState) -> None:
-        """Warn about what a snapshot has revealed."""
+    def _warn_about_findings(self, shared: dict[str, Any], own: RankLocalState) -> None:
+        """Warn about what a snapshot has revealed: a new structure, few slots, or unsaved state."""
         stage = self._stage
         writer = self.writer
         shm = self._environment.shm
@@ -480,10 +533,12 @@ class StageSnapshotter:
             self.verifier.forget_selections()
             if self._reporter.tracer:
                 self._reporter.tracer.state_changed(*self._stages.pack(shared, own, stage.steps))
-        if writer.limit < self._slots:
-            self._slots = writer.limit
-            text = shortage_warning(self._slots, writer.size, shm)
-            self._reporter.warn(EventReason.SNAPSHOTS_DEGRADED, str(self._slots), text)
+        if writer.limit < self._reported_slot_limit:
+            self._reported_slot_limit = writer.limit
+            text = shortage_warning(self._reported_slot_limit, writer.size, shm)
+            self._reporter.warn(
+                EventReason.SNAPSHOTS_DEGRADED, str(self._reported_slot_limit), text
+            )
         # In any other phase, the script has left its loop.
         if stage.watch and self._reporter.current_phase is RankPhase.STEP:
             stage.watch.look_if_due(stage.steps, stage.parts, (shared, own))
@@ -498,7 +553,7 @@ class StageSnapshotter:
         assert shm is not None
         try:
             yield
-            if writer.limit > 0:
+            if writer.limit > 0:  # at least one slot fits
                 return
         except OSError as error:
             failure = error
@@ -509,14 +564,17 @@ class StageSnapshotter:
         raise refusal
 
 
-def _commit(
+def _commit_background_copy(
     writer: SnapshotWriter,
     draft: SnapshotDraft,
     metrics: MetricPublisher,
     verifier: ResumeVerifier,
     nonfinite_since: int,
 ) -> None:
-    """Commit a copy in its thread, unless metrics that arrived meanwhile contradict it."""
+    """Commit a background copy, in its thread.
+
+    Drop it if metrics that have arrived meanwhile contradict the ``nonfinite_since`` that it holds.
+    """
     # A restart from this snapshot never reports these steps again.
     metrics.settle_until(draft.header.step)
     verifier.store_sketches()

@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.protocol.node_files import NodeFiles, write_atomically
@@ -63,9 +63,9 @@ NAN_STAGE = (
 
 @dataclass
 class _BaseSample:
-    """The sample at a snapshot.
+    """The sample of the state at a snapshot, which is the first half of a sketch.
 
-    ``kept_steps``: of the snapshots whose sketches its own must not overwrite.
+    ``kept_steps`` are the snapshots whose sketches this one's must not overwrite.
     """
 
     step: int
@@ -74,8 +74,19 @@ class _BaseSample:
     has_sketch: bool = False
 
 
+class _PendingSketch(NamedTuple):
+    """A sketch whose sample after ``step`` may still be on its way from the device."""
+
+    base: _BaseSample
+    step: int
+    after: LateSample
+
+
 class ResumeVerifier:
     """Verifies that one stage resumes exactly. It does nothing before ``begin``.
+
+    A sketch holds two small samples of the state: one at a snapshot, and one after the next update.
+    A restart from that snapshot repeats the update, and compares its result with the sketch.
 
     ``sample_seconds``: what the newest sample has cost.
     """
@@ -91,35 +102,35 @@ class ResumeVerifier:
         self._framework = framework
         self._stage = stage
         self._place = environment.place
-        self._job = os.environ.get("KEEPSTEP_JOB_ID", "")
+        self._job_id = os.environ.get("KEEPSTEP_JOB_ID", "")
         self._is_active = False
         self._has_stepped = False
-        self._origin: dict[str, Any] = {}  # of the restored state
-        self._last: Verification | None = None
-        self._expected: SketchFile | None = None  # of the step that will be repeated
-        self._selections: dict[str, LeafSelector] = {}
-        self._problem = ""  # why the newest sample lacks something
-        self._newest: LateSample | None = None  # of the current step
+        self._restored_origin: dict[str, Any] = {}  # from ``mark_snapshot``
+        self._last_verification: Verification | None = None
+        self._expected_sketch: SketchFile | None = None  # for the step that will be repeated
+        self._selector_by_part: dict[str, LeafSelector] = {}
+        self._sampling_problem = ""  # why the newest sample lacks something
+        self._current_sample: LateSample | None = None  # None until this step is sampled
         # All ranks sample now. Only then may we call a ``state_dict``, which may be a collective.
         self._is_in_lockstep = False
-        self._base: _BaseSample | None = None
-        self._arriving: deque[tuple[_BaseSample, int, LateSample]] = deque()
+        self._snapshot_sample: _BaseSample | None = None
+        self._pending_sketches: deque[_PendingSketch] = deque()
         self._lock = threading.RLock()  # the thread of a background copy stores sketches too
-        self._slots = [0] * RANK_SLOTS  # the base step in each
+        self._base_step_by_slot = [0] * RANK_SLOTS
         self._pinned_step = 0
         self._step_seconds = 0.0
         self.sample_seconds = 0.0
         self._status_page = status_page
         self._nan_watch = NanWatch()
-        self._unchecked: deque[tuple[int, LateSample]] = deque()  # for NaN, with their steps
+        self._samples_to_check_for_nan: deque[tuple[int, LateSample]] = deque()  # (step, sample)
         # The step since which the previous stage was NaN. 0 once this one has valid weights.
         self._earlier_nan_step = 0
 
     def begin(self, restored: RankLocalState | None) -> None:
         """Start to verify, unless this rank has a role or runs a trial.
 
-        Ranks with roles train asynchronously, so no step can be repeated.
-        A trial makes its own comparison, or measures.
+        Ranks with roles train asynchronously, so no step can be repeated. A trial makes its own
+        comparison, or measures. ``restored`` is the state that the stage has loaded, if any.
         """
         self._is_active = (
             self._environment.verifies
@@ -127,9 +138,10 @@ class ResumeVerifier:
             and self._environment.trial is None
         )
         origin = restored.attached.get(ORIGIN) if restored else None
-        self._origin = origin if isinstance(origin, dict) else {}
-        if self._origin.get("job") == self._job and self._origin.get("last") in list(Verification):
-            self._last = Verification(self._origin["last"])
+        self._restored_origin = origin if isinstance(origin, dict) else {}
+        is_same_job = self._restored_origin.get("job") == self._job_id
+        if is_same_job and self._restored_origin.get("last") in list(Verification):
+            self._last_verification = Verification(self._restored_origin["last"])
         self._inherit_nan()
 
     def _inherit_nan(self) -> None:
@@ -138,10 +150,10 @@ class ResumeVerifier:
         A snapshot records it, because its coordinator may be lost before it rolls back.
         """
         self._earlier_nan_step = self._nan_since
-        # False if a later stage has followed.
-        is_newest = self._origin.get("nan_until") == self._stage.job_steps
-        if self._status_page and is_newest and self._origin.get("job") == self._job:
-            self._status_page.mark_weights(self._origin["nan_since"], is_ruined=True)
+        # The record is out of date if a later stage has followed.
+        is_newest = self._restored_origin.get("nan_until") == self._stage.job_steps
+        if self._status_page and is_newest and self._restored_origin.get("job") == self._job_id:
+            self._status_page.mark_weights(self._restored_origin["nan_since"], is_ruined=True)
         self._nan_watch = NanWatch(follows_nan=self._nan_since > 0)
 
     @property
@@ -149,85 +161,90 @@ class ResumeVerifier:
         return self._status_page.nan_since if self._status_page else 0
 
     def mark_snapshot(self, own: RankLocalState) -> None:
-        """Add what ties a snapshot to its sketch."""
+        """Attach to a snapshot what ties it to its sketch, and since when its weights are NaN."""
         if self._is_active:
             own.attached[ORIGIN] = {
-                "job": self._job,
+                "job": self._job_id,
                 "generation": self._place.generation,
-                "last": str(self._last or ""),
+                "last": str(self._last_verification or ""),
             }
         if self._nan_since:
             own.attached.setdefault(ORIGIN, {}).update(
-                job=self._job, nan_since=self._nan_since, nan_until=self._stage.job_steps
+                job=self._job_id, nan_since=self._nan_since, nan_until=self._stage.job_steps
             )
 
     def forget_selections(self) -> None:
         """Choose the sampled leaves again. Call it when the state has another structure."""
-        self._selections = {}
+        self._selector_by_part = {}
 
     # -- recording
 
     def step_finished(self, metrics: Mapping[str, Any], seconds: float) -> None:
+        """Sample the state if a sketch or a comparison needs this step, which took ``seconds``."""
         if not self._is_active:
             if self._nan_since:
                 self.sample_weights()
                 self.store_sketches()
             return
         step = self._stage.job_steps
-        base = self._base
-        self._newest = None
+        base = self._snapshot_sample
+        self._current_sample = None
         self._step_seconds = seconds
         follows_restore = step > 1 and not self._has_stepped
         follows_snapshot = (step == base.step + 1) if base else follows_restore
         self._is_in_lockstep = follows_snapshot or self._place.world_size == 1
-        if follows_snapshot or self._nan_since:  # the script may restore its weights in any step
+        # While the weights are NaN, sample each step, because the script may restore them.
+        if follows_snapshot or self._nan_since:
             self._take_sample(metrics)
         if not self._has_stepped:
             self._has_stepped = True
-            self._survey_slots()
-            self._find_expected()
-        if self._expected is not None and self._expected.header.step == step:
-            self._compare(self._expected, self._take_sample(metrics))
+            self._adopt_earlier_sketches()
+            self._find_expected_sketch()
+        if self._expected_sketch is not None and self._expected_sketch.header.step == step:
+            self._compare_repeated_step(self._expected_sketch, self._take_sample(metrics))
         # The next update may be many steps away, so sample after 1, 2, 4, ... steps.
         if base and not base.has_sketch and (step - base.step).bit_count() == 1:
-            self._arriving.append((base, step, self._take_sample(metrics)))
+            self._pending_sketches.append(_PendingSketch(base, step, self._take_sample(metrics)))
         self.store_sketches()
 
     def snapshot_begins(self, held_steps: Collection[int], is_pinned: bool) -> None:
-        """Sample the state from which a restart would resume.
+        """Sample the state of a new snapshot, from which a restart would resume.
 
-        ``held_steps``: of the rank's other snapshots.
+        ``held_steps`` are the steps of the rank's other snapshots, whose sketches must stay.
         """
-        if self._is_active or is_pinned or self._newest is None:
+        if self._is_active or is_pinned or self._current_sample is None:
             self.sample_weights()
         if not self._is_active:
             return
         step = self._stage.job_steps
         sample = self._take_sample({})
-        if self._base and not self._base.has_sketch:
-            self._arriving.append((self._base, step, sample))
-        self._base = _BaseSample(step, sample, {*held_steps, self._pinned_step})
+        if self._snapshot_sample and not self._snapshot_sample.has_sketch:
+            # This is the last chance for the previous snapshot to get its sketch.
+            self._pending_sketches.append(_PendingSketch(self._snapshot_sample, step, sample))
+        self._snapshot_sample = _BaseSample(step, sample, {*held_steps, self._pinned_step})
         if is_pinned:
             self._pinned_step = step
 
     def sample_weights(self) -> None:
-        """Sample the state of a snapshot.
+        """Sample the current state, which also shows whether the weights are NaN.
 
-        Without verification, only the first one and those for checkpoints need that.
+        Without verification, only the first snapshot and those for checkpoints need that.
         """
         if self._environment.role is not None or self._environment.trial is not None:
             return
         if not (self._is_active and self._is_in_lockstep):
-            self._newest = None
+            # Discard this step's sample, which may lack parts, and take a new one.
+            self._current_sample = None
             self._is_in_lockstep = self._is_active
         self._take_sample({})
 
     def store_sketches(self) -> None:
         """Store the sketches whose values have arrived. Any thread may call it."""
         with self._lock:
-            self._check_weights()
-            while self._arriving and self._arriving[0][2].has_arrived():
-                base, step, after = self._arriving.popleft()
+            self._check_arrived_samples_for_nan()
+            while self._pending_sketches and self._pending_sketches[0].after.has_arrived():
+                base, step, after = self._pending_sketches.popleft()
+                # Only a step that has changed the weights makes a sketch.
                 if not base.has_sketch and has_trained(base.sample.wait(), after.wait()):
                     base.has_sketch = True
                     header = SketchHeader(
@@ -236,15 +253,22 @@ class ResumeVerifier:
                         self._place.generation,
                         self._place.world_size,
                         self._step_seconds,
-                        self._last,
+                        self._last_verification,
                     )
-                    self._write(
+                    self._write_to_slot(
                         SketchFile(header, base.sample.packed + after.packed), base.kept_steps
                     )
 
-    def _check_weights(self) -> None:
-        while self._unchecked and self._unchecked[0][1].has_arrived():
-            step, sample = self._unchecked.popleft()
+    def _check_arrived_samples_for_nan(self) -> None:
+        """Show on the status page whether the samples that have arrived are ruined by NaN.
+
+        Leave a note once the weights are valid again after a stage that ended with NaN.
+        """
+        while self._samples_to_check_for_nan:
+            step, sample = self._samples_to_check_for_nan[0]
+            if not sample.has_arrived():
+                break
+            self._samples_to_check_for_nan.popleft()
             is_ruined = self._nan_watch.is_ruined(sample.wait())
             if self._status_page and is_ruined is not None:
                 self._status_page.mark_weights(step, is_ruined)
@@ -255,7 +279,8 @@ class ResumeVerifier:
                     self._environment.shm, self._place.rank, EventReason.DIVERGED, text, text
                 )
 
-    def _write(self, sketch: SketchFile, kept_steps: Collection[int]) -> None:
+    def _write_to_slot(self, sketch: SketchFile, kept_steps: Collection[int]) -> None:
+        """Store a sketch in one of the rank's slots, and spare those of ``kept_steps``."""
         assert self._environment.shm is not None
         base_step = sketch.header.base_step
 
@@ -264,35 +289,39 @@ class ResumeVerifier:
             is_kept = step > 0 and step in kept_steps
             return step != base_step, is_kept, step
 
-        slot = self._slots.index(min(self._slots, key=keep_priority))
-        self._slots[slot] = base_step
+        slot = self._base_step_by_slot.index(min(self._base_step_by_slot, key=keep_priority))
+        self._base_step_by_slot[slot] = base_step
         with contextlib.suppress(OSError):  # then the resume says that it has no sketch
             write_sketch(self._environment.shm, self._place.rank, slot, sketch)
 
     def _take_sample(self, metrics: Mapping[str, Any]) -> LateSample:
-        if self._newest is None:
-            begun = time.perf_counter()
+        """Return the sample of the current step, and take it unless that has happened."""
+        if self._current_sample is None:
+            started_at = time.perf_counter()
             try:
-                self._newest = LateSample([*self._select_leaves(), *_select_hints(metrics)])
+                self._current_sample = LateSample([*self._select_leaves(), *_select_hints(metrics)])
             except Exception as error:
                 # A part's own code may raise anything, and the next snapshot reports what matters.
-                self._newest = LateSample(())
-                self._problem = f"KeepStep cannot sample the state ({type(error).__name__})"
+                self._current_sample = LateSample(())
+                self._sampling_problem = (
+                    f"KeepStep cannot sample the state ({type(error).__name__})"
+                )
                 self.forget_selections()
-            self._unchecked.append((self._stage.job_steps, self._newest))
-            self.sample_seconds = time.perf_counter() - begun
-        return self._newest
+            self._samples_to_check_for_nan.append((self._stage.job_steps, self._current_sample))
+            self.sample_seconds = time.perf_counter() - started_at
+        return self._current_sample
 
     def _select_leaves(self) -> SelectedLeaves:
+        """Yield (path, kind, value) for the values to sample from each of the stage's parts."""
         for name, part in self._stage.parts.items():
             if name in self._stage.unsampled_parts:
                 continue
             if isinstance_by_name(part, "torch.utils.data.DataLoader"):
                 continue  # reading its state may start an epoch
-            if name not in self._selections:
+            if name not in self._selector_by_part:
                 chosen = self._framework.choose_samples(name, part)
-                self._selections[name] = chosen or select_from_state
-            select = self._selections[name]
+                self._selector_by_part[name] = chosen or select_from_state
+            select = self._selector_by_part[name]
             calls_state_dict = select is select_from_state and hasattr(part, "state_dict")
             if calls_state_dict and not self._is_in_lockstep:
                 continue
@@ -301,7 +330,7 @@ class ResumeVerifier:
 
     # -- comparing
 
-    def _survey_slots(self) -> None:
+    def _adopt_earlier_sketches(self) -> None:
         """Take over the sketches of earlier generations, except for steps that this one repeats."""
         shm = self._environment.shm
         rank = self._place.rank
@@ -310,16 +339,17 @@ class ResumeVerifier:
             sketch = read_sketch(shm, rank, slot)
             if sketch is None:
                 continue
-            # The verdict may be newer than the snapshot.
+            # A sketch of this stage may hold a newer verdict than the restored snapshot does.
             if sketch.header.base_step > (self._stage.steps_elsewhere or 0):
-                self._last = self._last or sketch.header.last_verification
+                self._last_verification = self._last_verification or sketch.header.last_verification
             if sketch.header.base_step < self._stage.job_steps:
-                self._slots[slot] = sketch.header.base_step
+                self._base_step_by_slot[slot] = sketch.header.base_step
             else:
                 with contextlib.suppress(OSError):
                     NodeFiles(shm).sketch(rank, slot).unlink()
 
-    def _find_expected(self) -> None:
+    def _find_expected_sketch(self) -> None:
+        """After a restart's first step, find the sketch to compare with, or publish why not."""
         shm = self._environment.shm
         restore = self._environment.restore
         assert shm is not None
@@ -329,12 +359,15 @@ class ResumeVerifier:
         sketch = read_sketches(shm, self._place.rank).get(self._stage.job_steps - 1)
         obstacle = self._find_obstacle(sketch, restore.world_size)
         if obstacle:
-            self._publish(Verification.UNVERIFIED, step=None, detail=obstacle)
+            self._publish_verdict(Verification.UNVERIFIED, step=None, detail=obstacle)
         else:
-            self._expected = sketch
+            self._expected_sketch = sketch
 
     def _find_obstacle(self, sketch: SketchFile | None, saved_world_size: int | None) -> str | None:
-        """Return why there is nothing to compare."""
+        """Return why the resume cannot be compared with ``sketch``, or None if it can.
+
+        ``saved_world_size`` is None unless another number of ranks has saved the state.
+        """
         sketch_has_other_size = sketch and sketch.header.world_size != self._place.world_size
         if saved_world_size is not None or sketch_has_other_size:
             return "The number of ranks has changed, so no step can have the same result"
@@ -343,23 +376,26 @@ class ResumeVerifier:
             return f"Settings have changed, so no step can have the same result: {', '.join(names)}"
         if self._stage.steps == 1:
             return "Training went on with the first step of a stage, which has no sketch"
-        if self._origin and self._origin.get("job") != self._job:
+        if self._restored_origin and self._restored_origin.get("job") != self._job_id:
             return "The state comes from another job, whose code or settings may differ"
-        if sketch is not None and sketch.header.generation == self._origin.get("generation"):
+        if sketch is not None and sketch.header.generation == self._restored_origin.get(
+            "generation"
+        ):
             return None
-        if self._last and self._last.has_passed:
+        if self._last_verification and self._last_verification.has_passed:
             return (
-                f"An earlier resume of this stage was {self._last}, "
+                f"An earlier resume of this stage was {self._last_verification}, "
                 "so KeepStep did not go back to repeat a step"
             )
-        return self._problem or "No recorded update was repeated"
+        return self._sampling_problem or "No recorded update was repeated"
 
-    def _compare(self, sketch: SketchFile, repeated: LateSample) -> None:
+    def _compare_repeated_step(self, sketch: SketchFile, repeated: LateSample) -> None:
+        """Compare the sample after the repeated step with its sketch, and publish the verdict."""
         # A script without NumPy loads it only now.
         from keepstep.verification.comparison import compare_step
 
         step = sketch.header.step
-        self._expected = None
+        self._expected_sketch = None
         updates = self._framework.count_device_updates()
         try:
             before, rest = unpack_sample(sketch.body)
@@ -368,14 +404,15 @@ class ResumeVerifier:
         except (ValueError, TypeError, LookupError):
             verification = Verification.UNVERIFIED
             detail = "has a sketch that cannot be read"
-        if verification is not Verification.UNVERIFIED or self._last is None:
-            self._last = verification
+        # Store the result in the sketch for later restarts. UNVERIFIED replaces no earlier result.
+        if verification is not Verification.UNVERIFIED or self._last_verification is None:
+            self._last_verification = verification
             header = replace(sketch.header, last_verification=verification)
             with self._lock:
-                self._write(replace(sketch, header=header), kept_steps=())
-        self._publish(verification, step, f"Step {step} {detail}")
+                self._write_to_slot(replace(sketch, header=header), kept_steps=())
+        self._publish_verdict(verification, step, f"Step {step} {detail}")
 
-    def _publish(self, verification: Verification, step: int | None, detail: str) -> None:
+    def _publish_verdict(self, verification: Verification, step: int | None, detail: str) -> None:
         assert self._environment.shm is not None
         verdict = StepVerdict(
             self._place.generation, verification, step, cut_text(detail, MAX_DETAIL)
@@ -388,6 +425,8 @@ class ResumeVerifier:
 
 
 def _select_hints(metrics: Mapping[str, Any]) -> SelectedLeaves:
+    """Yield a step's first metrics for the sample, where they serve only as hints."""
     for name, value in islice(metrics.items(), MAX_METRICS):
-        if is_number(value) or type(value) is getattr(sys.modules.get("torch"), "Tensor", None):
+        tensor_class = getattr(sys.modules.get("torch"), "Tensor", None)
+        if is_number(value) or type(value) is tensor_class:
             yield f"metric {name}", ReadingKind.HINT, value

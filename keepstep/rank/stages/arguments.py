@@ -16,6 +16,7 @@ def read_arguments() -> list[str]:
 
 
 def remove_added_arguments(words: list[str]) -> list[str]:
+    """Return ``words`` without the last occurrence of the arguments from ``restart.resume``."""
     added = json.loads(os.environ.get(RESUME_VARIABLE, "[]"))
     for start in reversed(range(len(words))):
         end = start + len(added)

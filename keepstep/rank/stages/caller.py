@@ -23,10 +23,10 @@ from keepstep.state.stage_keys import StageKey, stable_words
 NAME_VARIABLE = "KEEPSTEP_STAGE"
 # Variables that shells or launch tools set on their own.
 _SET_BY_SHELLS = frozenset({"_", "SHLVL", "PWD", "OLDPWD", "TORCHELASTIC_RUN_ID", LAUNCH_VARIABLE})
-_SETTING = re.compile(r"^--|=|^[-+.\de]*\d$")
+_OPTION_OR_NUMBER = re.compile(r"^--|=|^[-+.\de]*\d$")
 # Limits for reading a loop's value, which may be a dataset.
-_DEPTH = 3
-_ITEMS = 32
+_MAX_DEPTH = 3
+_MAX_ITEMS = 32
 # Keys that release 0.2 saved lack the values of loops over these attributes.
 _UNKEYED_IN_0_2 = frozenset({"steps", "step", "epoch"})
 
@@ -35,12 +35,12 @@ _UNKEYED_IN_0_2 = frozenset({"steps", "step", "epoch"})
 class StageCaller:
     """The command and the place in the user's script that begin a stage.
 
-    ``label`` is for messages, such as "train.py:31, fold=2".
-    ``loops`` has the (file, line) of each loop over stages.
+    After a restart, ``key`` finds the stage's saved state. ``label`` is for messages, such as
+    "train.py:31, fold=2". ``loops`` has the (file, line) of each loop over stages. ``hides_loops``:
+    the values of such a loop could not be read.
 
-    ``aliases`` maps the hashes that release 0.2 may have saved for this stage to those in ``key``.
-    ``former`` has the place, loops and sources as that release saw them. ``hides_loops``: the
-    values of a loop could not be read.
+    Two fields serve states that release 0.2 has saved. ``aliases`` maps the hashes that it may have
+    used to those in ``key``. ``former`` has the place, loops and sources as it saw them.
     """
 
     key: StageKey
@@ -63,22 +63,29 @@ class StageCaller:
         )
 
     def move_here(self, saved: StageKey) -> StageKey:
-        """Return a saved key as if its stage had begun here, which may be outside its loops."""
+        """Return a saved key as if its stage had begun at this caller's place.
+
+        That lets us look up a stage from another line than ``run.restore``, even outside its loops.
+        """
+        # If release 0.2 has saved the key, use the place as that release saw it.
         here = self.former if self.former and self.former.sources == saved.sources else self.key
         return replace(saved, place=here.place, loops=saved.loops if self.key.loops else "")
 
 
 def find_caller() -> StageCaller:
-    """Describe the place in the user's script that has led to this call."""
+    """Describe the command and the place in the user's script that have led to this call.
+
+    The result identifies a stage across restarts. A name in KEEPSTEP_STAGE replaces all of that.
+    """
     calls = find_calls(with_trainer_caller=True)
-    lines = [f"{os.path.basename(call.file)}:{call.line}" for call in calls]
-    place, values, loops = _describe_place(calls)
+    call_lines = [f"{os.path.basename(call.file)}:{call.line}" for call in calls]
+    place, loop_values, loops = _describe_place(calls)
     job = os.environ.get("KEEPSTEP_JOB_ID", "")
     name = os.environ.get(NAME_VARIABLE, "")
     if name:
         key = StageKey(job, _hash(name), program=_hash(name), shell="named")
         return StageCaller(key, name, frozenset(loops))
-    # All ranks need the same key.
+    # Leave out the local rank, because all ranks need the same key.
     argv = [
         word for word in read_arguments() if not word.startswith(("--local_rank=", "--local-rank="))
     ]
@@ -87,16 +94,17 @@ def find_caller() -> StageCaller:
         place,
         job=job,
         command=_hash(stable_words([*variables, *argv])),
-        details=_hash([variables, argv, lines]),
-        program=_hash(_program(argv)),
+        details=_hash([variables, argv, call_lines]),
+        program=_hash(_words_before_options(argv)),
         shell=shell,
     )
+    short_values = [value for value in loop_values[:4] if len(value) <= 60]
+    label = ", ".join(call_lines[-1:] + short_values) or os.path.basename(sys.argv[0])
+    # Also compute the hashes that release 0.2 would have saved.
     aliases = {}
-    for former in _list_without_hooks(variables):
-        aliases[_hash(stable_words([*former, *argv]))] = key.command
-        aliases[_hash([former, argv, lines])] = key.details
-    short_values = [value for value in values[:4] if len(value) <= 60]
-    label = ", ".join(lines[-1:] + short_values) or os.path.basename(sys.argv[0])
+    for former_variables in _variables_without_hooks(variables):
+        aliases[_hash(stable_words([*former_variables, *argv]))] = key.command
+        aliases[_hash([former_variables, argv, call_lines])] = key.details
     script_calls = [call for call in calls if not is_installed(call.file)]
     former_place, _, _ = _describe_place(script_calls, _UNKEYED_IN_0_2)
     hides_loops = any(
@@ -106,29 +114,33 @@ def find_caller() -> StageCaller:
 
 
 def _describe_place(
-    calls: list[UserFrame], unkeyed: frozenset[str] = frozenset()
+    calls: list[UserFrame], ignored_attributes: frozenset[str] = frozenset()
 ) -> tuple[StageKey, list[str], set[tuple[str, int]]]:
-    """Return (a key with only place, loops and sources, the loops' values, their (file, line))."""
+    """Describe where in the source a call stack is, and in which iteration of its loops.
+
+    Return a key with only place, loops and sources; the loop variables as "name=value"; and each
+    loop's (file, line). Loops over one of ``ignored_attributes`` do not count.
+    """
     places = []
     values = []
     sources = []
     loops = set()
     for call in calls:
         name = os.path.basename(call.file)
-        around = read_surroundings(call)
-        places.append(f"{name}:{around.line}")
-        if around.source is not None:
-            sources.append(f"{_hash(name)}:{_hash(around.source)}")
-        for loop in around.loops:
-            if unkeyed.isdisjoint(loop.attributes):
+        surroundings = read_surroundings(call)
+        places.append(f"{name}:{surroundings.line}")
+        if surroundings.source is not None:
+            sources.append(f"{_hash(name)}:{_hash(surroundings.source)}")
+        for loop in surroundings.loops:
+            if ignored_attributes.isdisjoint(loop.attributes):
                 loops.add((call.file, loop.line))
-                values += _values(call.local_variables or {}, loop.variables)
+                values += _describe_loop_values(call.local_variables or {}, loop.variables)
     loops_hash = _hash(values) if values else ""
     key = StageKey(job="", place=_hash(places), loops=loops_hash, sources=" ".join(sources))
     return key, values, loops
 
 
-def _list_without_hooks(variables: list[str]) -> list[list[str]]:
+def _variables_without_hooks(variables: list[str]) -> list[list[str]]:
     """Return what the variables could be if our hooks were not on PYTHONPATH.
 
     Release 0.2 did not put them there for `plain` and `tensorflow`.
@@ -145,19 +157,21 @@ def _list_without_hooks(variables: list[str]) -> list[list[str]]:
 def read_program(pid: int) -> list[str]:
     """Return a process's command up to its first option or number. Empty if it has ended."""
     try:
-        return _program(list(filter(None, _read(pid, "cmdline"))))
+        return _words_before_options(list(filter(None, _read_proc_entries(pid, "cmdline"))))
     except OSError:
         return []
 
 
-def _program(words: list[str]) -> list[str]:
-    return list(takewhile(lambda word: not _SETTING.search(word), words))
+def _words_before_options(words: list[str]) -> list[str]:
+    """Return a command's words up to its first long option, assignment or number."""
+    return list(takewhile(lambda word: not _OPTION_OR_NUMBER.search(word), words))
 
 
-def _values(variables: dict[str, Any], names: list[str]) -> list[str]:
+def _describe_loop_values(variables: dict[str, Any], names: list[str]) -> list[str]:
+    """Return "name=value" for each of ``names`` whose value is the same in every process."""
     values = []
     for name in names:
-        text = _stable_text(variables.get(name), _DEPTH)
+        text = _stable_text(variables.get(name), _MAX_DEPTH)
         if text is not None:
             values.append(f"{name}={text}")
     return values
@@ -167,7 +181,7 @@ def _stable_text(value: Any, depth: int) -> str | None:
     """Return the parts of a loop's value that are the same in every process, if there are any."""
     if isinstance(value, Number | str | PurePath):
         return str(value)
-    if depth and isinstance(value, dict | list | tuple) and len(value) <= _ITEMS:
+    if depth and isinstance(value, dict | list | tuple) and len(value) <= _MAX_ITEMS:
         items = value.items() if isinstance(value, dict) else value
         texts = [_stable_text(item, depth - 1) for item in items]
         return f"({', '.join(filter(None, texts))})" if any(texts) else None
@@ -180,10 +194,11 @@ def _describe_shell() -> tuple[str, list[str]]:
     Both are empty if this is that command.
     """
     with contextlib.suppress(OSError):
+        # The job's command leads this process's session.
         rank_pid = os.getsid(0) if hasattr(os, "getsid") else os.getpid()
         if rank_pid != os.getpid():
             variables = _list_added_variables(rank_pid)
-            command = remove_added_arguments(_read(rank_pid, "cmdline"))
+            command = remove_added_arguments(_read_proc_entries(rank_pid, "cmdline"))
             return _hash(command), variables
     return "", []
 
@@ -193,14 +208,17 @@ def _list_added_variables(rank_pid: int) -> list[str]:
     # For a fork of the launcher, /proc would show the launcher's variables.
     if os.path.samefile(f"/proc/{rank_pid}/exe", "/proc/self/exe"):
         return []
-    added = set(_read("self", "environ")) - set(_read(rank_pid, "environ"))
+    added = set(_read_proc_entries("self", "environ")) - set(
+        _read_proc_entries(rank_pid, "environ")
+    )
     tmp = os.environ.get("TMPDIR")
     if LAUNCH_VARIABLE in os.environ and tmp:  # the launch tool's imports name caches on this node
         added = {entry for entry in added if tmp not in entry}
     return sorted(entry for entry in added if entry.partition("=")[0] not in _SET_BY_SHELLS)
 
 
-def _read(pid: int | str, name: str) -> list[str]:
+def _read_proc_entries(pid: int | str, name: str) -> list[str]:
+    """Return the NUL-separated entries of /proc/PID/cmdline or /proc/PID/environ."""
     return os.fsdecode(Path(f"/proc/{pid}/{name}").read_bytes()).split("\0")
 
 

@@ -54,8 +54,8 @@ class StageHandover:
     used: list[int] = field(default_factory=list)  # indices of the stages that have begun
     # Key and steps of each stage in the restored state, once it has been read.
     restored: list[tuple[list[str], int]] | None = None
-    barriers: int = 0  # number passed
-    failed_label: str = ""  # of the newest stage whose process has ended with an error
+    barriers: int = 0  # how often this rank has called ``wait_for_node``
+    failed_label: str = ""  # names the newest stage whose process has ended with an error
     # If a stop has interrupted the newest stage: ``step`` when that began.
     stopped_from: int | None = None
 
@@ -64,32 +64,35 @@ class StageHandover:
         write_atomically(NodeFiles(shm).stages(rank), json.dumps(asdict(self)).encode())
 
     def agree_on_snapshot(self, store: Any, world_size: int) -> None:
-        """Take the fallback unless all ranks have the same snapshot.
+        """Wait for all ranks, and take the fallback unless they all have the same snapshot.
 
-        A script may change the model on one rank after its last step.
+        They may differ, because a script may change the model on one rank after its last step.
         """
-        if hasattr(store, "add"):
+        if hasattr(store, "add"):  # only torch's store can count
             key = f"keepstep/handover/{len(self.used)}"
-            self._compare(store, key)
-            total = store.add(key, _ONE_RANK + self.snapshot)
-            while total < world_size * _ONE_RANK:
+            self._exchange_steps(store, key)
+            # The counter's high bits count the ranks, and its low bits sum up their steps.
+            counter = store.add(key, _ONE_RANK + self.snapshot)
+            while counter < world_size * _ONE_RANK:
                 time.sleep(POLL_S)
-                total = store.add(key, 0)
-            newest, fallback = self._compare(store, key)
-            if total != world_size * (_ONE_RANK + newest):
+                counter = store.add(key, 0)
+            newest, fallback = self._exchange_steps(store, key)  # now with those of all ranks
+            all_have_newest = counter == world_size * (_ONE_RANK + newest)
+            if not all_have_newest:
                 self.snapshot = fallback
         self.fallback = self.snapshot
         self.agreed = None
 
-    def _compare(self, store: Any, key: str) -> tuple[int, int]:
-        """Return (snapshot, fallback).
+    def _exchange_steps(self, store: Any, key: str) -> tuple[int, int]:
+        """Return the steps of (the newest snapshot, the fallback).
 
-        After rounds, these are the newest that any rank has named so far.
+        Without rounds, these are this rank's own. After rounds, publish ours, and return the newest
+        that any rank has published so far.
         """
         if self.agreed is None:
             return self.snapshot, self.fallback
-        newest = _raise_to(store, f"{key}/newest", self.snapshot)
-        agreed = _raise_to(store, f"{key}/agreed", self.agreed)
+        newest = _store_maximum(store, f"{key}/newest", self.snapshot)
+        agreed = _store_maximum(store, f"{key}/agreed", self.agreed)
         return newest, agreed
 
     def wait_for_node(self, shm: Path, place: RankPosition) -> None:
@@ -99,8 +102,8 @@ class StageHandover:
         """
         self.barriers += 1
         self.write(shm, place.rank)
-        first = place.rank - place.local_rank
-        for rank in range(first, first + place.local_world_size):
+        first_rank_of_node = place.rank - place.local_rank
+        for rank in range(first_rank_of_node, first_rank_of_node + place.local_world_size):
             while not self._has_reached_barrier(shm, rank):
                 time.sleep(POLL_S)
 
@@ -109,7 +112,7 @@ class StageHandover:
         return other is not None and other.barriers >= self.barriers
 
 
-def _raise_to(store: Any, key: str, step: int) -> int:
+def _store_maximum(store: Any, key: str, step: int) -> int:
     """Put ``step`` under ``key`` unless a newer one is there. Return the newer one."""
     stored = int(store.compare_set(key, "", str(step)))
     while stored < step:
@@ -135,6 +138,7 @@ def note_finished(shm: Path, key: StageKey) -> None:
 
 
 def has_finished(shm: Path, key: StageKey) -> bool:
+    """Return whether ``note_finished`` has recorded the stage with this key on this node."""
     return _finished_path(shm, key).exists()
 
 

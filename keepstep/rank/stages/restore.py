@@ -31,14 +31,18 @@ def find_indivisible_part(parts: Mapping[str, Any]) -> str | None:
 
     Return None if there is none.
     """
-    data = sys.modules.get("torch.utils.data")
-    if data is None:
+    torch_data = sys.modules.get("torch.utils.data")
+    if torch_data is None:
         return None
-    kinds = data.DataLoader | data.DistributedSampler | data.IterableDataset
+    positioned_types = (
+        torch_data.DataLoader | torch_data.DistributedSampler | torch_data.IterableDataset
+    )
     for name, part in parts.items():
-        held = {f"{name}.{key}": value for key, value in getattr(part, "__dict__", {}).items()}
-        for path, value in ({name: part} | held).items():
-            if isinstance(value, kinds) and hasattr(value, "state_dict"):
+        attributes = {
+            f"{name}.{key}": value for key, value in getattr(part, "__dict__", {}).items()
+        }
+        for path, value in ({name: part} | attributes).items():
+            if isinstance(value, positioned_types) and hasattr(value, "state_dict"):
                 return (
                     f"{path} is a {type(value).__name__}, so another number of ranks would skip "
                     "or repeat samples"
@@ -46,28 +50,32 @@ def find_indivisible_part(parts: Mapping[str, Any]) -> str | None:
     return None
 
 
-def read_state(environment: RankConfig, begin: RestoreConfig) -> RestoredState:
-    """Open the state in shared memory that ``begin`` names. Raises StateUnavailable."""
+def read_state(environment: RankConfig, restore: RestoreConfig) -> RestoredState:
+    """Open the state in shared memory that ``restore`` names. Raises StateUnavailable."""
     assert environment.shm is not None
     place = environment.place
     try:
-        if begin.staged is not None or begin.world_size is not None:
-            folder = begin.staged or NodeFiles(environment.shm).copies(begin.step).name
+        is_resized = restore.world_size is not None
+        if restore.staged is not None or is_resized:  # it is in a folder, not in the rank's slots
+            folder = restore.staged or NodeFiles(environment.shm).copies(restore.step).name
             return open_copies(
                 environment.shm,
                 folder,
                 place.rank,
                 place.world_size,
-                begin.world_size,
+                restore.world_size,
                 PROGRESS.show,
             )
-        first = place.rank - place.local_rank
+        first_rank_of_node = place.rank - place.local_rank
         return open_snapshot(
-            environment.shm, place.rank, range(first, first + place.local_world_size), begin.step
+            environment.shm,
+            place.rank,
+            range(first_rank_of_node, first_rank_of_node + place.local_world_size),
+            restore.step,
         )
     except (StateError, OSError) as error:
         raise StateUnavailable(
-            f"restore: cannot read the state of step {begin.step}: {error}"
+            f"restore: cannot read the state of step {restore.step}: {error}"
         ) from error
 
 
@@ -76,30 +84,33 @@ def unpack_rank_stages(
 ) -> tuple[list[SavedStage], int]:
     """Return (this rank's state of each stage, the index of the stage that saved them).
 
-    Raises StateError.
+    If another number of ranks has saved the state, adapt it, which needs ``elastic``. Raises
+    StateError.
     """
-    if not state.ranks:
+    if not state.ranks:  # the number of ranks is the same
         return unpack_stages(state.step, state.shared, state.own)
-    before = len(state.ranks)
+    old_world_size = len(state.ranks)
     rank = environment.place.rank
     world_size = environment.place.world_size
     if not elastic:
         raise StateError(
-            f"restore: {before} ranks saved the state of step {state.step}, "
+            f"restore: {old_world_size} ranks saved the state of step {state.step}, "
             f"but this job now has {world_size}. "
-            f"Run it with {before} ranks, or call run.restore(..., elastic=True)"
+            f"Run it with {old_world_size} ranks, or call run.restore(..., elastic=True)"
         )
     try:
         stages, current = resize_stages(state, rank, world_size)
     except StateError as error:
         raise StateError(
-            f"restore: cannot resume step {state.step} of {before} ranks with {world_size}: {error}"
+            f"restore: cannot resume step {state.step} of {old_world_size} ranks "
+            f"with {world_size}: {error}"
         ) from error
-    if rank == min(before, world_size - 1):  # the first rank that may reseed generators
+    # One rank prints this: the first that may reseed generators, or else the last.
+    if rank == min(old_world_size, world_size - 1):
         names = ", ".join(sorted(stages[current].reseed))
-        seeds = f" New random seeds for ranks from {before} on: {names}" if names else ""
+        seeds = f" New random seeds for ranks from {old_world_size} on: {names}" if names else ""
         print(
-            f"keepstep: Resuming step {state.step} of {before} ranks with {world_size} "
+            f"keepstep: Resuming step {state.step} of {old_world_size} ranks with {world_size} "
             f"ranks.{seeds}",
             flush=True,
         )
@@ -113,22 +124,28 @@ def resize_stages(state: RestoredState, rank: int, world_size: int) -> tuple[lis
     """
     assert state.ranks is not None
     sample = OldRankSample(state.ranks.summaries(), rank, world_size)
-    trees: dict[int, Any] = {}
-    # In growing batches, so that state that differs on all ranks is refused early.
-    while len(trees) < len(sample.ranks):
-        trees = state.ranks.trees(sample.ranks[: 3 + 2 * len(trees)])
-        unpacked = [unpack_stages(state.step, state.shared, tree) for tree in trees.values()]
-        stages_per_rank, currents = zip(*unpacked, strict=True)
+    tree_by_old_rank: dict[int, Any] = {}
+    # Read the chosen old ranks in growing batches, so that a state that differs on all ranks is
+    # refused early.
+    while len(tree_by_old_rank) < len(sample.ranks):
+        tree_by_old_rank = state.ranks.trees(sample.ranks[: 3 + 2 * len(tree_by_old_rank)])
+        unpacked = [
+            unpack_stages(state.step, state.shared, tree) for tree in tree_by_old_rank.values()
+        ]
+        stages_per_rank, saving_stage_indices = zip(*unpacked, strict=True)
         stages = [
-            _adapt_stage(dict(zip(trees, same_stage, strict=True)), len(state.ranks), rank)
+            _adapt_stage(
+                dict(zip(tree_by_old_rank, same_stage, strict=True)), len(state.ranks), rank
+            )
             for same_stage in zip(*stages_per_rank, strict=True)
         ]
-    sample.complete([stage.own.parts for stage in stages], trees, state.ranks.holder)
-    return stages, currents[0]
+    sample.complete([stage.own.parts for stage in stages], tree_by_old_rank, state.ranks.holder)
+    return stages, saving_stage_indices[0]
 
 
-def _adapt_stage(by_rank: dict[int, SavedStage], saved_by: int, rank: int) -> SavedStage:
-    stage = by_rank[rank % saved_by]
-    local_states = {old_rank: saved.own for old_rank, saved in by_rank.items()}
-    own, reseed = adapt_local_state(local_states, saved_by, rank, stage.generators)
+def _adapt_stage(by_old_rank: dict[int, SavedStage], old_world_size: int, rank: int) -> SavedStage:
+    """Build one stage's state for the new ``rank`` from what the old ranks have saved."""
+    stage = by_old_rank[rank % old_world_size]
+    local_states = {old_rank: saved.own for old_rank, saved in by_old_rank.items()}
+    own, reseed = adapt_local_state(local_states, old_world_size, rank, stage.generators)
     return replace(stage, own=replace(own, elastic=True), reseed=reseed)

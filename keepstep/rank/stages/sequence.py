@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import astuple, replace
 from typing import Any
 
@@ -117,9 +117,12 @@ def read_pending_keys(environment: RankConfig) -> list[StageKey]:
 
 
 class StageSequence:
-    """The sequence of a rank's trainings, which may span several processes.
+    """The sequence of a rank's stages (trainings), which may span several processes.
 
-    ``store`` is the adapter's, and ``warn`` is ``RankReporter.warn``."""
+    A restart runs the script from the top, so each stage must find its own saved state by its key.
+    The handover tells the next stage how far the rank has come. ``store`` is the adapter's, and
+    ``warn`` is ``RankReporter.warn``.
+    """
 
     def __init__(
         self,
@@ -132,14 +135,16 @@ class StageSequence:
         self._store = store
         self._warn = warn
         self._handover = handover
-        self._restored: RestoredState | None = None  # read early, for ``expected_steps``
-        self._all: list[SavedStage] = []  # the current one has no state here
-        self._current = 0
-        self._saved_last = True  # the state that this stage began with was saved by this stage
+        self._restored_state: RestoredState | None = None  # read early, for ``expected_steps``
+        # All stages of the job, but the current one without its state. Empty between stages.
+        self._stages: list[SavedStage] = []
+        self._current_index = 0
+        # False if a later stage has saved the state that the current one began with.
+        self._has_saved_newest_state = True
         self._is_resized = False  # another number of ranks saved that state
         self.caller = StageCaller(StageKey(""), "", frozenset())
-        self.upcoming = HyperparameterHashes()  # of the next stage; its trainer sets them
-        self.is_automatic = False  # the current stage; see ``HyperparameterHashes``
+        self.upcoming = HyperparameterHashes()  # the next stage's trainer sets them
+        self.is_automatic = False  # ``HyperparameterHashes.is_automatic`` of the current stage
 
     @classmethod
     def take_over_or_exit(
@@ -161,7 +166,7 @@ class StageSequence:
         if handover.outcome == StageOutcome.OPEN:
             raise StateError(BROKEN_OFF)
         stages = cls(environment, handover, store, warn)
-        stages._leave_if_stopped()
+        stages._exit_if_stopped()
         return stages
 
     @property
@@ -172,21 +177,23 @@ class StageSequence:
     @property
     def number(self) -> int:
         """The number of the current stage, from 1."""
-        return self._current + 1
+        return self._current_index + 1
 
     @property
     def has_others(self) -> bool:
-        return len(self._all) > 1
+        return len(self._stages) > 1
 
     @property
     def is_replayed(self) -> bool:
         """Whether the script only passes through, because a later stage saved the newest state."""
-        return not self._saved_last
+        return not self._has_saved_newest_state
 
     @property
     def others_are_elastic(self) -> bool:
         return all(
-            stage.own.elastic for index, stage in enumerate(self._all) if index != self._current
+            stage.own.elastic
+            for index, stage in enumerate(self._stages)
+            if index != self._current_index
         )
 
     @property
@@ -197,7 +204,7 @@ class StageSequence:
     @property
     def restored_steps(self) -> int:
         """The saved steps of the current stage, or of the next one if none has begun."""
-        return self._all[self._current].steps if self._all else self.expected_steps()
+        return self._stages[self._current_index].steps if self._stages else self.expected_steps()
 
     def expected_steps(self) -> int:
         """Return the steps that the next stage has finished before the restart.
@@ -205,26 +212,30 @@ class StageSequence:
         It waits for no other rank.
         """
         handover = self._handover
-        begin = self._environment.restore
-        if begin is None:
+        restore = self._environment.restore
+        if restore is None:
             return 0
         try:
-            saved = self.read_keys()
-        except StateError:  # ``begin`` reports it
-            return begin.step
+            saved_keys = self.read_keys()
+        except StateError:  # ``StageSequence.begin`` reports it
+            return restore.step
         assert handover.restored is not None
         caller = self._find_caller()
-        # The script restores in another place.
-        index, _ = self._find(caller, [caller.move_here(each) for each in saved], saved)
-        return 0 if index is None else handover.restored[index][1]
+        # The script asks in another place than where it will call ``run.restore``.
+        moved_keys = [caller.move_here(key) for key in saved_keys]
+        index, _ = self._find_saved_stage(caller, moved_keys, saved_keys)
+        if index is None:
+            return 0
+        _, steps = handover.restored[index]
+        return steps
 
     def read_unfinished(self) -> list[SavedStage]:
         """Return the restored stages that are still to come, or none if the last one has finished.
 
         Raises StateError.
         """
-        stages, last = self._peek()
-        if self._has_finished(stages[last].key):
+        stages, saving_index = self._peek_restored_stages()
+        if self._has_finished(stages[saving_index].key):
             return []
         last_begun = max(self._handover.used, default=UNSAVED)
         return stages[last_begun + 1 :]
@@ -237,19 +248,21 @@ class StageSequence:
         for index, saved in enumerate(self.read_keys()):
             if saved == key and index not in self._handover.used:
                 self._handover.used.append(index)
-                self._write(self._handover.outcome)
+                self._write_handover(self._handover.outcome)
                 return
 
     def read_keys(self) -> list[StageKey]:
         """Return the keys of the restored stages. Raises StateError."""
         if self._handover.restored is None and self._environment.restore:
-            self._remember(self._peek()[0])
+            stages, _ = self._peek_restored_stages()
+            self._remember_restored(stages)
         return [StageKey(*fields) for fields, _ in self._handover.restored or ()]
 
-    def _peek(self) -> tuple[list[SavedStage], int]:
+    def _peek_restored_stages(self) -> tuple[list[SavedStage], int]:
+        """Return the restored stages, not adapted to a resize, and the index of the saving one."""
         assert self._environment.restore is not None
         state = self._read_restored(self._environment.restore)
-        return unpack_stages(state.step, state.shared, self._find_own(state))
+        return unpack_stages(state.step, state.shared, self._own_tree(state))
 
     @contextlib.contextmanager
     def begin(self, parts: Mapping[str, Any], elastic: bool) -> Iterator[SavedStage | None]:
@@ -259,33 +272,37 @@ class StageSequence:
         job is being stopped.
         """
         try:
-            yield self._begin(parts, elastic)
+            yield self._begin_next_stage(parts, elastic)
         except StateError as error:
+            # If the state could not be read, raise that cause itself.
             cause: BaseException | None = error
             while cause is not None and not isinstance(cause, StateUnavailable):
                 cause = cause.__cause__
             if cause is None or cause is error:
                 raise
             raise cause from None  # adapters add advice for the script, which is not to blame
-        # Ranks overwrite their shares of the snapshot once they train again.
+        # Wait until all ranks of the node have read the previous stage's snapshot, because each
+        # overwrites its share once it trains again.
         if self._handover.snapshot and self._environment.shm:
             self._handover.wait_for_node(self._environment.shm, self._environment.place)
 
-    def _begin(self, parts: Mapping[str, Any], elastic: bool) -> SavedStage | None:
-        self._leave_if_stopped()
+    def _begin_next_stage(self, parts: Mapping[str, Any], elastic: bool) -> SavedStage | None:
+        """Make the caller's stage the current one, and return its saved state, or None if new."""
+        self._exit_if_stopped()
         if self._environment.shm is None:
             return None
         self.caller = self._find_caller()
         handover = self._handover
-        stages, last = self._read(elastic)
+        stages, saving_index = self._read_newest_stages(elastic)
         keys = [stage.key for stage in stages]
-        index, is_guess = self._find(self.caller, keys, keys)
+        index, is_guess = self._find_saved_stage(self.caller, keys, keys)
         self.is_automatic = self.upcoming.is_automatic
         self.upcoming = HyperparameterHashes()
         saved = None if index is None else stages[index].loaded(parts=False)
-        self._current = len(stages) if index is None else index
-        self._saved_last = index in (None, last)
+        self._current_index = len(stages) if index is None else index
+        self._has_saved_newest_state = index in (None, saving_index)
         generators = [name for name, part in parts.items() if is_generator(part)]
+        # ``pack`` adds the current stage's state to each snapshot, so the list needs none.
         placeholder = SavedStage(
             self.caller.key,
             steps=saved.steps if saved else 0,
@@ -294,32 +311,38 @@ class StageSequence:
             own=RankLocalState(),
             finished=bool(saved and saved.finished),
         )
-        self._all = [*stages[: self._current], placeholder, *stages[self._current + 1 :]]
-        handover.used.append(self._current)
+        self._stages = [
+            *stages[: self._current_index],
+            placeholder,
+            *stages[self._current_index + 1 :],
+        ]
+        handover.used.append(self._current_index)
         if handover.failed_label:
             text = AFTER_FAILURE.format(failed=handover.failed_label, label=self.caller.label)
             self._warn(EventReason.STATE_CHANGED, AFTER_FAILURE, text)
         if saved is None and self.is_automatic:
             self._check_new_trial()
-        # After a resize, the other stages are large, and a replayed stage will hardly save them.
-        if self._saved_last or not self._is_resized:
-            self._all = [stage.loaded() for stage in self._all]
-        self._write(StageOutcome.OPEN)
+        # Load the other stages, which each snapshot must hold. After a resize they are large, so a
+        # replayed stage, which will hardly take a snapshot, leaves that to ``first_step``.
+        if self._has_saved_newest_state or not self._is_resized:
+            self._stages = [stage.loaded() for stage in self._stages]
+        self._write_handover(StageOutcome.OPEN)
         if saved is not None:
-            names = set(saved.shared) | set(saved.own.parts)
-            if names != set(parts):
+            saved_part_names = set(saved.shared) | set(saved.own.parts)
+            if saved_part_names != set(parts):
                 raise StateError(
-                    f"restore: step {saved.steps} has the parts {sorted(names)}, "
+                    f"restore: step {saved.steps} has the parts {sorted(saved_part_names)}, "
                     f"but the script passes {sorted(parts)}. Pass the same parts"
                 )
         if is_guess:
             self._warn_for_stage(EventReason.STATE_CHANGED, GUESSED)
-        self._announce(saved)
+        self._announce_stage(saved)
         return saved
 
     def _find_caller(self) -> StageCaller:
+        """Return the script's place with the next stage's hyperparameters in its key."""
         caller = find_caller()
-        if not caller.key.place:  # its name says which training it is
+        if not caller.key.place:  # the stage has a name, which alone identifies it
             return caller
         return replace(caller, key=replace(caller.key, hyperparameters=self.upcoming.hashes))
 
@@ -327,8 +350,8 @@ class StageSequence:
         """Return the keys of the other stages with the same origin, by index."""
         return {
             index: stage.key
-            for index, stage in enumerate(self._all)
-            if index != self._current and has_same_origin(key, stage.key)
+            for index, stage in enumerate(self._stages)
+            if index != self._current_index and has_same_origin(key, stage.key)
         }
 
     def _check_new_trial(self) -> None:
@@ -345,7 +368,7 @@ class StageSequence:
             if index in self._handover.used:
                 was_restored = index < len(self._handover.restored or ())
                 if was_restored:  # only now do we know that this place trains several times
-                    self._warn_for_place(BY_ORDER, [])
+                    self._warn_for_place(BY_ORDER)
             elif key.loops == other.loops:
                 names = find_differences(key.hyperparameters, other.hyperparameters)
                 if names:
@@ -357,95 +380,107 @@ class StageSequence:
             )
 
     def warn_if_doubtful(self, saved: SavedStage, changed_settings: list[str]) -> None:
-        """Warn if the state that the current stage has loaded may be that of another trial."""
+        """Warn if the state that the current stage has loaded may be that of another trial.
+
+        A script that searches hyperparameters may begin many trainings from the same place.
+        """
         key = self.caller.key
         siblings = self._find_siblings(saved.key).values()
-        if not key.place or self._is_resized:
+        is_named = not key.place
+        if is_named or self._is_resized:
             return
-        names = find_differences(key.hyperparameters, saved.key.hyperparameters)
-        # A retry changes values on purpose.
+        changed_hyperparameters = find_differences(key.hyperparameters, saved.key.hyperparameters)
+        changed_names = changed_hyperparameters or changed_settings
+        # A retry, which is another job, changes values on purpose.
         is_same_job = bool(key.job) and key.job == saved.key.job
-        # Only a step reports changed settings.
+        # The first step reports changed settings anyway, but this stage may not make one.
         may_not_train = bool(siblings) or (is_same_job and self._has_finished(saved.key))
-        if (names and is_same_job) or ((names or changed_settings) and may_not_train):
-            self._warn_for_place(OTHER_VALUES, names or changed_settings)
+        if (changed_hyperparameters and is_same_job) or (changed_names and may_not_train):
+            self._warn_for_place(OTHER_VALUES, changed_names)
         elif self.is_automatic:
-            follows_new_stage = self._current < max(self._handover.used)  # it may build on that one
+            # This training may build on the result of a new stage that ran before it.
+            follows_new_stage = self._current_index < max(self._handover.used)
             is_in_unkeyed_loop = bool(self.caller.loops) and not key.loops
             # The loop may skip the trial that has finished.
             may_be_next_trial = is_in_unkeyed_loop and self._has_finished(saved.key)
             shares_command = any(other.command == saved.key.command for other in siblings)
             if follows_new_stage or may_be_next_trial or shares_command:
-                self._warn_for_place(BY_ORDER, [])
-        elif saved.key in siblings or self.caller.hides_loops:
-            self._warn_for_place(BY_ORDER, [])
+                self._warn_for_place(BY_ORDER)
+        elif saved.key in siblings or self.caller.hides_loops:  # only its order identifies it
+            self._warn_for_place(BY_ORDER)
 
-    def _warn_for_place(self, text: str, names: list[str]) -> None:
+    def _warn_for_place(self, template: str, names: Sequence[str] = ()) -> None:
+        """Warn once for the caller's place. ``names`` are the settings that differ."""
         self._warn(
             EventReason.STATE_CHANGED,
-            self.caller.key.place + text,
-            text.format(label=self.caller.label, names=", ".join(names)),
+            self.caller.key.place + template,
+            template.format(label=self.caller.label, names=", ".join(names)),
         )
 
     def first_step(self) -> None:
         """Note that the current stage, or a script without state, has trained in this process."""
-        if self.is_replayed and self._is_resized:
-            self._all = [stage.loaded() for stage in self._all]
-        self._restored = None
-        self._saved_last = True
-        if self._all and self._all[self._current].finished:
+        if self.is_replayed and self._is_resized:  # ``begin`` has not loaded the other stages
+            self._stages = [stage.loaded() for stage in self._stages]
+        self._restored_state = None
+        self._has_saved_newest_state = True
+        if self._stages and self._stages[self._current_index].finished:
             self._warn_for_stage(EventReason.LOOP_STARTS_OVER, TRAINS_AGAIN)
 
     def pack(
         self, shared: dict[str, Any], own: RankLocalState, steps: int
     ) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the trees of a snapshot, from those of the current stage after ``steps`` steps."""
-        stages = self._all.copy()
-        current = self._all[self._current]
-        stages[self._current] = SavedStage(current.key, steps, current.generators, shared, own)
-        return pack_stages(stages, self._current)
+        stages = self._stages.copy()
+        current = self._stages[self._current_index]
+        stages[self._current_index] = SavedStage(
+            current.key, steps, current.generators, shared, own
+        )
+        return pack_stages(stages, self._current_index)
 
     def end(
         self, job_steps: int, regular: int, last: int, stopped: bool, agreed: int | None
     ) -> None:
-        """End the current stage.
+        """End the current stage, and record in the handover which snapshot holds its state.
 
         ``regular`` and ``last`` are the job's steps of its snapshots: the last one that its loop
-        took, and the one with its final state. 0: there is none. ``agreed``: see ``StageHandover``.
+        took, and the one with its final state. 0: there is none. ``stopped``: the job is being
+        stopped. ``agreed``: see ``StageHandover``.
         """
         handover = self._handover
         shm = self._environment.shm
-        if self._all:
+        if self._stages:
             has_trained = job_steps > handover.step
             if has_trained:
                 handover.fallback = regular or handover.snapshot
                 handover.snapshot = last or handover.snapshot
                 handover.agreed = agreed
-            if self._saved_last and (has_trained or self.restored_steps):
+            if self._has_saved_newest_state and (has_trained or self.restored_steps):
                 handover.trained_to = job_steps
             if self.is_automatic and job_steps == handover.step and not self.restored_steps:
-                handover.used[-1] = UNSAVED  # an attempt that failed at once, as for lack of memory
+                # The trainer has failed before its first step, for example for lack of memory.
+                handover.used[-1] = UNSAVED
             elif shm is not None and not stopped:
                 with contextlib.suppress(OSError):
                     note_finished(shm, self.caller.key)
             if stopped:
                 handover.stopped_from = handover.step
         handover.step = job_steps
-        self._all = []
-        self._saved_last = True
-        self._write(StageOutcome.STOPPED if stopped else StageOutcome.FINISHED)
+        self._stages = []
+        self._has_saved_newest_state = True
+        self._write_handover(StageOutcome.STOPPED if stopped else StageOutcome.FINISHED)
 
     def note_failure(self) -> None:
         """Make the next stage warn that the current one has failed. Call it before ``abandon``."""
         self._handover.failed_label = self.caller.label
 
     def abandon(self, job_steps: int, snapshot: int, agreed: int | None) -> None:
-        """End the current stage, although its training goes on.
+        """End the current stage, although its training goes on without snapshots.
 
-        ``snapshot``: the job's step of its newest one, or 0.
+        ``snapshot`` is the job's step of its newest snapshot, or 0. ``agreed``: see
+        ``StageHandover``.
         """
         handover = self._handover
-        if not self._all:
+        if not self._stages:
             return
         if snapshot:
             handover.fallback = snapshot
@@ -454,16 +489,17 @@ class StageSequence:
         elif not self.restored_steps:
             handover.used[-1] = UNSAVED
         handover.step = job_steps
-        self._all = []
-        self._saved_last = True
-        self._write(StageOutcome.FINISHED)
+        self._stages = []
+        self._has_saved_newest_state = True
+        self._write_handover(StageOutcome.FINISHED)
 
-    def _find(
-        self, caller: StageCaller, keys: list[StageKey], saved: list[StageKey]
+    def _find_saved_stage(
+        self, caller: StageCaller, keys: list[StageKey], saved_keys: list[StageKey]
     ) -> tuple[int | None, bool]:
-        """Return (the index that ``caller`` continues or None, whether that is a guess).
+        """Return (the index of the saved stage that ``caller`` continues, whether it is a guess).
 
-        ``keys`` stand for ``saved`` in comparisons.
+        The index is None for a new stage. ``keys`` are compared with the caller's. They are the
+        ``saved_keys``, perhaps moved to the caller's place.
         """
         keys = [caller.update_key(key) for key in keys]
         index = find_stage(caller.key, keys, self._handover.used)
@@ -472,13 +508,15 @@ class StageSequence:
         world_size = self._environment.place.world_size
         if caller.key.hyperparameters and not self.upcoming.must_match(world_size):
             looser_key = replace(caller.key, hyperparameters="")
-            return self._find(replace(caller, key=looser_key), keys, saved)
+            return self._find_saved_stage(replace(caller, key=looser_key), keys, saved_keys)
         index = guess_stage(caller.key, keys, self._handover.used)
-        if index == len(keys) - 1 and not self._has_finished(saved[-1]):
+        # Accept a guess only for the last stage, and only if that has not finished.
+        if index == len(keys) - 1 and not self._has_finished(saved_keys[-1]):
             return index, True
         return None, False
 
-    def _find_own(self, state: RestoredState) -> Any:
+    def _own_tree(self, state: RestoredState) -> Any:
+        """Return this rank's rank-local tree, or after a resize that of a matching old rank."""
         if state.ranks:
             return state.ranks[self._environment.place.rank % len(state.ranks)]
         return state.own
@@ -486,52 +524,60 @@ class StageSequence:
     def _has_finished(self, key: StageKey) -> bool:
         return self._environment.shm is not None and has_finished(self._environment.shm, key)
 
-    def _leave_if_stopped(self) -> None:
+    def _exit_if_stopped(self) -> None:
         if self._handover.outcome == StageOutcome.STOPPED:
             raise SystemExit(0)  # the next stage would build on a half-trained one
 
-    def _read(self, elastic: bool) -> tuple[list[SavedStage], int | None]:
-        """Return the newest state of all stages, and the index of the one that saved it."""
+    def _read_newest_stages(self, elastic: bool) -> tuple[list[SavedStage], int | None]:
+        """Return the newest state of all stages, and the index of the stage that has saved it.
+
+        It comes from the previous stage's snapshot, or else from the state to restore. Without
+        either, return ([], None).
+        """
         handover = self._handover
-        begin = self._environment.restore
+        restore = self._environment.restore
         if handover.outcome == StageOutcome.FINISHED and self._environment.place.world_size > 1:
             handover.agree_on_snapshot(self._store, self._environment.place.world_size)
         if handover.snapshot:
             state = self._read_handed_over(handover.snapshot)
-        elif begin is not None:
-            state = self._read_restored(begin)
+        elif restore is not None:
+            state = self._read_restored(restore)
         else:
             handover.restored = []
             return [], None
-        self._restored = None
+        self._restored_state = None
         handover.step = max(handover.step, state.step)
         self._is_resized = bool(state.ranks)
-        stages, last = unpack_rank_stages(self._environment, state, elastic)
+        stages, saving_index = unpack_rank_stages(self._environment, state, elastic)
         place = self._environment.place
         has_shrunk = len(state.ranks or ()) > place.world_size
         if place.rank == 0 and has_shrunk and any(stage.own.has_own_replica for stage in stages):
             text = DROPS_REPLICAS.format(step=state.step, count=place.world_size)
             self._warn(EventReason.STATE_CHANGED, DROPS_REPLICAS, text)
-        if not handover.snapshot and begin is not None and begin.source_folders is not None:
+        # A state from ``start_from`` may name files in the folders of the job that saved it.
+        if not handover.snapshot and restore is not None and restore.source_folders is not None:
             for stage in stages:
                 # Imported state gains nothing by passing through a job.
                 if stage.own.attached.get(SOURCE_FOLDERS) != []:
-                    stage.own.attached[SOURCE_FOLDERS] = begin.source_folders
+                    stage.own.attached[SOURCE_FOLDERS] = restore.source_folders
         if handover.restored is None:
-            self._remember(stages)
-        stages[last] = replace(stages[last], finished=handover.trained_to == state.step)
-        return stages, last
+            self._remember_restored(stages)
+        stages[saving_index] = replace(
+            stages[saving_index], finished=handover.trained_to == state.step
+        )
+        return stages, saving_index
 
-    def _read_restored(self, begin: RestoreConfig) -> RestoredState:
-        if self._restored is None:
+    def _read_restored(self, restore: RestoreConfig) -> RestoredState:
+        """Open the state to restore, once the agents have completed and verified it."""
+        if self._restored_state is None:
             assert self._environment.shm is not None
             # If the state cannot be had, the agent ends this rank.
             while NodeFiles(self._environment.shm).restore_pending().exists():
                 time.sleep(PENDING_POLL_S)
-            if begin.staged:
-                hold_checkpoint(self._environment.shm, begin.staged)
-            self._restored = read_state(self._environment, begin)
-        return self._restored
+            if restore.staged:
+                hold_checkpoint(self._environment.shm, restore.staged)
+            self._restored_state = read_state(self._environment, restore)
+        return self._restored_state
 
     def _read_handed_over(self, step: int) -> RestoredState:
         """Read a snapshot of this generation. Each rank of the node holds a share of it."""
@@ -541,34 +587,35 @@ class StageSequence:
         self._handover.wait_for_node(shm, place)
         return read_state(self._environment, RestoreConfig(step, Source.MEMORY, staged=None))
 
-    def _remember(self, stages: list[SavedStage]) -> None:
+    def _remember_restored(self, stages: list[SavedStage]) -> None:
         self._handover.restored = [(list(astuple(stage.key)), stage.steps) for stage in stages]
 
-    def _announce(self, saved: SavedStage | None) -> None:
+    def _announce_stage(self, saved: SavedStage | None) -> None:
+        """On rank 0, tell the user about a replayed or a new stage, and about any that it skips."""
         if self._environment.place.rank > 0:
             return
         if saved is not None and saved.finished:
-            print(f"keepstep: {self._describe(REPLAYED)}", flush=True)
+            print(f"keepstep: {self._format_for_stage(REPLAYED)}", flush=True)
         elif saved is None and self.has_others:
             self._warn_for_stage(EventReason.STAGE_STARTED, STARTED)
-            for index, stage in enumerate(self._all):
+            for index, stage in enumerate(self._stages):
                 if index in self._handover.used or stage.finished or self._has_finished(stage.key):
                     continue
                 text = NOT_RESUMED.format(old=index + 1, steps=stage.steps, label=self.caller.label)
                 self._warn(EventReason.STATE_CHANGED, f"stage {index}", text)
 
-    def _warn_for_stage(self, reason: EventReason, text: str) -> None:
-        self._warn(reason, f"stage {self.number}", self._describe(text))
+    def _warn_for_stage(self, reason: EventReason, template: str) -> None:
+        self._warn(reason, f"stage {self.number}", self._format_for_stage(template))
 
-    def _describe(self, text: str) -> str:
-        return text.format(
+    def _format_for_stage(self, template: str) -> str:
+        return template.format(
             number=self.number,
             label=self.caller.label,
             step=self.job_steps,
-            steps=self._all[self._current].steps,
+            steps=self._stages[self._current_index].steps,
         )
 
-    def _write(self, outcome: StageOutcome) -> None:
+    def _write_handover(self, outcome: StageOutcome) -> None:
         self._handover.outcome = outcome
         if self._environment.shm is not None:
             # Full shared memory must not end training; the next snapshot reports it.

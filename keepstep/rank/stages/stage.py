@@ -64,8 +64,9 @@ class StepHook(Protocol):
 class TrainingStage:
     """One training, from before its ``run.restore`` to its end.
 
-    ``job_steps`` counts the finished steps of all stages. Nothing that a stage holds may refer back
-    to it. Otherwise its model would stay in memory while the next stage builds its own.
+    Its "parts" are the objects that the script passes to ``run.restore``. ``job_steps`` counts the
+    finished steps of all stages. Nothing that a stage holds may refer back to it. Otherwise its
+    model would stay in memory while the next stage builds its own.
     """
 
     def __init__(
@@ -80,8 +81,8 @@ class TrainingStage:
         self._warn = reporter.warn
         self._warn_unsaved = partial(self._warn, EventReason.STATE_NOT_SAVED)
         self.job_steps = job_steps
-        self.steps_elsewhere: int | None = None  # of the other stages; None until this one begins
-        self.stepped = False  # in this process
+        self.steps_elsewhere: int | None = None  # those of other stages; None until this one begins
+        self.stepped = False  # the stage has made a step in this process
         self.step_ended: float | None = None  # seconds of ``perf_counter``
         # The script has read ``run.steps`` before ``run.restore``. Our own code reads
         # ``TrainingStage.steps`` there.
@@ -89,11 +90,13 @@ class TrainingStage:
         self.elastic = False
         self.memory: dict[str, Any] = {}  # for trainers; not saved
         self.unsampled_parts: Collection[str] = ()  # too slow to read for a sketch
+        # Each function returns extra state that is saved under its name. See ``attach``.
         self.attached: dict[str, Callable[[], Any]] = {}
         self._restored_attached: dict[str, Any] = {}  # dropped at the first step
         self._parts: dict[str, Any] | None = None
-        self._in_place: dict[str, Any] = {}  # plain parts that the script has never replaced
-        self._originals = OriginalArrays({})
+        # The parts that are plain lists or dicts, and that the script has never replaced.
+        self._in_place_containers: dict[str, Any] = {}
+        self._original_arrays = OriginalArrays({})
         self._structure: dict[str, dict[str, Any]] = {}  # result of FrameworkAdapter.structure
         self._listeners: list[StepListener] = []
         self.settings = PartHyperparameters({})
@@ -113,7 +116,10 @@ class TrainingStage:
 
     @property
     def delays_snapshot(self) -> bool:
-        """Whether a restart from the newest step would not be exact."""
+        """Whether a snapshot must wait, because a restart from the newest step would not be exact.
+
+        That is so at the end of an epoch, and inside an accumulation window that we cannot save.
+        """
         return self.epoch_ends.is_now or self.window.steps > 0
 
     @property
@@ -132,16 +138,24 @@ class TrainingStage:
         self._framework.begin(parts)
         self.settings = self._framework.settings(parts)
 
-    def load(self, given: dict[str, Any], elastic: bool, rank: int) -> SavedStage | None:
-        """Load the saved state into the parts, and return it if there is one. Raises StateError."""
-        parts = given
-        with self._stages.begin(given, elastic) as saved:
-            originals = OriginalArrays(given)
-            self._originals = originals
+    def load(self, script_parts: dict[str, Any], elastic: bool, rank: int) -> SavedStage | None:
+        """Load the stage's saved state into the script's parts, and begin to watch them.
+
+        Return that state, or None if the stage has none. The loaded parts are then in ``parts``,
+        and may be other objects than the script's. Raises StateError.
+        """
+        parts = script_parts
+        with self._stages.begin(script_parts, elastic) as saved:
+            originals = OriginalArrays(script_parts)
+            self._original_arrays = originals
             SOURCES.folders = saved.own.attached.get(SOURCE_FOLDERS) if saved else None
             if saved is not None:
+                # ``put_back`` needs to know which arrays the script had replaced by then. Guess
+                # them where the snapshot does not list them.
                 in_place = saved.own.attached.get("in_place") or ()
-                saved.own.replaced = originals.guess_replaced(given, in_place) | saved.own.replaced
+                saved.own.replaced = (
+                    originals.guess_replaced(script_parts, in_place) | saved.own.replaced
+                )
                 with restrict_pickle(SOURCES.is_imported):
                     parts = self._framework.apply(parts, saved.shared, saved.own)
                 self._framework.reseed(saved.reseed, parts, rank)
@@ -150,7 +164,7 @@ class TrainingStage:
         self.steps_elsewhere = self.job_steps - (saved.steps if saved else 0)
         parts = self._adapt_to_script(parts)
         parts = originals.put_back(parts, saved.own if saved else None)
-        parts = self._refill(given, parts)
+        parts = self._refill_containers(script_parts, parts)
         hashes = self._stages.caller.key.hyperparameters
         if hashes:
             self.attach(HYPERPARAMETERS, lambda: hashes)
@@ -170,7 +184,7 @@ class TrainingStage:
     def watch_script(self, world_size: int) -> None:
         """Look out for state that is not saved, and for the ends of epochs."""
         self.watch = UnsavedStateWatch(
-            self._framework, self._warn_unsaved, self.steps, self._in_place
+            self._framework, self._warn_unsaved, self.steps, self._in_place_containers
         )
         self.epoch_ends = EpochEndTracker(self.parts, world_size)
         self._hooks = self._list_hooks()
@@ -181,35 +195,41 @@ class TrainingStage:
         Also fetch the best model from an earlier folder.
         """
         saved_folders = self.attach("location", partial(dict, current_folders()))
-        move = FolderRelocation(saved_folders or current_folders())
-        move.copy_best_files()
-        record = self.attach("settings", self.settings.state)
+        relocation = FolderRelocation(saved_folders or current_folders())
+        relocation.copy_best_files()
+        saved_settings = self.attach("settings", self.settings.state)
         # A script that has asked for the step may build its parts differently for each step.
-        if not (self.asked_step and move.is_same_job):
-            self.settings.load(record, not move.is_same_job, self.asked_step)
+        if not (self.asked_step and relocation.is_same_job):
+            self.settings.load(saved_settings, not relocation.is_same_job, self.asked_step)
         with restrict_pickle(SOURCES.is_imported):  # schedulers load states from that record
             return self.settings.merge(parts)
 
-    def _refill(self, given: dict[str, Any], restored: dict[str, Any]) -> dict[str, Any]:
+    def _refill_containers(
+        self, script_parts: dict[str, Any], restored: dict[str, Any]
+    ) -> dict[str, Any]:
         """Put restored values into the lists and dicts that the script changes in place.
 
         Return the parts.
         """
-        names = (self._restored_attached.get("in_place") or ()) if self.steps else given
-        self._in_place = {
-            name: given[name] for name in names if refill_container(given[name], restored[name])
+        # A new stage assumes that of all parts. A resumed one knows it from its snapshot.
+        names = (self._restored_attached.get("in_place") or ()) if self.steps else script_parts
+        self._in_place_containers = {
+            name: script_parts[name]
+            for name in names
+            if refill_container(script_parts[name], restored[name])
         }
-        self.attach("in_place", partial(list, self._in_place))
-        return restored | self._in_place
+        self.attach("in_place", partial(list, self._in_place_containers))
+        return restored | self._in_place_containers
 
     def _find_listeners(self) -> None:
+        """Find the objects that follow the steps (``StepListener``), and rebuild the step hooks."""
         self.feeds.follow(self._parts or {})
-        known = (self._framework, self.feeds, *(self._parts or {}).values())
-        # Not hasattr: Flax's Rngs has an attribute for every name.
+        candidates = (self._framework, self.feeds, *(self._parts or {}).values())
+        # ``hasattr`` is not enough, because Flax's Rngs has an attribute for every name.
         methods = ("step_finished", "changed_since_step")
         self._listeners = [
             part
-            for part in known
+            for part in candidates
             if all(isinstance(getattr(part, name, None), MethodType) for name in methods)
         ]
         self.weights = WeightsWatch(self._parts or {})
@@ -225,22 +245,23 @@ class TrainingStage:
     # -- steps
 
     def take_parts(self, values: dict[str, Any]) -> dict[str, Any]:
-        """Remove the new parts from the arguments of ``run.step``.
+        """Remove the new values of parts from ``values``, the arguments of ``run.step``.
 
-        Return them once the framework has computed the step.
+        Only metrics stay there. Return the removed ones once the framework has computed the step.
         """
-        fresh = {
+        new_parts = {
             name: values.pop(name)
             for name, part in self.parts.items()
             if name in values and is_new_state(values[name], part)
         }
-        warning = self._framework.wait_for_step(self.parts | fresh, fresh)
+        warning = self._framework.wait_for_step(self.parts | new_parts, new_parts)
         if warning:
             reason, text = warning
             self._warn(reason, text, text)
-        return fresh
+        return new_parts
 
     def first_step(self) -> None:
+        """Note the first step in this process, and give the warnings that have waited for it."""
         if OPEN_WINDOW in self._restored_attached:
             self._warn_unsaved(OPEN_WINDOW, WINDOW_LOST)
         self.stepped = True
@@ -253,7 +274,8 @@ class TrainingStage:
 
     def check_loops(self, generation: int) -> None:
         """Warn about loops that a restart gets wrong. Call it before the first ``count_step``."""
-        # A callback counts a step only after the end of its epoch.
+        # Skip this outside a job, and for a trainer: its callback counts a step only after the end
+        # of its epoch, so no snapshot has to wait for that.
         if self.watch is None or self.watch.owners is not None:
             self.epoch_ends = EpochEndTracker({}, world_size=1)
             self._hooks = self._list_hooks()
@@ -263,6 +285,8 @@ class TrainingStage:
         except RecursionError:  # a huge expression
             loops = []
         self.epoch_ends.includes_endless = len(loops) != 1
+        # The innermost loop comes first. If snapshots can wait past the end of an epoch, the work
+        # in the outer loops is safe.
         unprotected = loops[:1] if self.epoch_ends.can_delay() else loops
         for loop in unprotected:
             if loop.work:
@@ -271,7 +295,7 @@ class TrainingStage:
                     f"{loop.work} {generation}",
                     WORK_AFTER_STEP.format(place=loop.work),
                 )
-        if not (self.steps and loops):
+        if not (self.steps and loops):  # the remaining warnings are about a resumed training
             return
         outer = loops[-1]
         if outer.is_fixed:
@@ -283,19 +307,23 @@ class TrainingStage:
         elif len(loops) > 1 and outer.is_for and self.epoch_ends.began_with_empty_pass():
             self._warn(EventReason.STATE_CHANGED, outer.place, EMPTY_PASS.format(place=outer.place))
 
-    def count_step(self, fresh: dict[str, Any]) -> None:
-        """Count a step, after which ``fresh`` replaces the parts of the same names."""
+    def count_step(self, new_parts: dict[str, Any]) -> None:
+        """Count a step, after which ``new_parts`` replaces the parts of the same names."""
         self.job_steps += 1
-        if fresh and self._parts is not None:
-            replaced = any(
+        if new_parts and self._parts is not None:
+            has_replaced_object = any(
                 hasattr(part, "load_state_dict") and part is not self._parts[name]
-                for name, part in fresh.items()
+                for name, part in new_parts.items()
             )
-            self._parts |= fresh
-            for name, part in fresh.items():
-                if name in self._in_place and self._in_place[name] is not part:
-                    del self._in_place[name]
-            if replaced:  # trees are new at each step, other parts are not
+            self._parts |= new_parts
+            for name, part in new_parts.items():
+                if (
+                    name in self._in_place_containers
+                    and self._in_place_containers[name] is not part
+                ):
+                    del self._in_place_containers[name]
+            # A tree is new at each step. But an object that is replaced must be watched again.
+            if has_replaced_object:
                 self._framework.begin(self._parts)
                 self.settings.follow(self._parts)
                 self._find_listeners()
@@ -316,7 +344,7 @@ class TrainingStage:
         own.attached = {name: state() for name, state in self.attached.items()}
         if self.window.steps:
             own.attached[OPEN_WINDOW] = True
-        own.replaced = self._originals.replaced(self._parts)
+        own.replaced = self._original_arrays.replaced(self._parts)
         return shared, own
 
     def warn_if_structure_changed(self) -> None:
@@ -365,12 +393,14 @@ def describe_differences(
 ) -> list[str]:
     """Describe each part that gained, lost or resized items. A size of None means not known yet."""
     differences = []
-    for part, new in now.items():
-        old = before.get(part, {})
-        gained = [key for key in new if key not in old]
-        lost = [key for key in old if key not in new]
+    for part, new_sizes in now.items():
+        old_sizes = before.get(part, {})
+        gained = [key for key in new_sizes if key not in old_sizes]
+        lost = [key for key in old_sizes if key not in new_sizes]
         resized = [
-            key for key in new if key in old and old[key] is not None and old[key] != new[key]
+            key
+            for key in new_sizes
+            if key in old_sizes and old_sizes[key] is not None and old_sizes[key] != new_sizes[key]
         ]
         for verb, keys in (("gained", gained), ("lost", lost), ("resized", resized)):
             if keys:

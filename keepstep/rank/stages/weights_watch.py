@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.snapshot.transfer.host_copy import host_bytes
 
-SAMPLED = 3  # parameters at each end of a model; this runs at every step
+if TYPE_CHECKING:
+    import torch
+
+SAMPLED_PER_END = 3  # parameters at each end of a model; this runs at every step
 COPIED_VALUES = 16
 
 
@@ -22,35 +25,37 @@ class WeightsWatch:
     """
 
     def __init__(self, parts: Mapping[str, Any]) -> None:
-        kind = sys.modules["torch"].nn.Module if "torch" in sys.modules else ()
-        self._modules = [part for part in parts.values() if isinstance(part, kind)]
-        self._tensors = self._sample()
+        module_class = sys.modules["torch"].nn.Module if "torch" in sys.modules else ()
+        self._modules = [part for part in parts.values() if isinstance(part, module_class)]
+        self._sampled_parameters = self._sample_parameters()
         self.step_finished()
 
     def step_finished(self) -> None:
-        self._versions = [tensor._version for tensor in self._tensors]
+        self._versions = [tensor._version for tensor in self._sampled_parameters]
 
     def changed_since_step(self) -> bool:
-        now = [(id(tensor), tensor._version) for tensor in self._sample()]
-        after_step = list(zip(map(id, self._tensors), self._versions, strict=True))
+        now = [(id(tensor), tensor._version) for tensor in self._sample_parameters()]
+        after_step = list(zip(map(id, self._sampled_parameters), self._versions, strict=True))
         return now != after_step
 
     def copy_values(self) -> list[Any]:
-        """Return the first values of at most one plain weight that trains.
+        """Return a list with a copy of the first values of one trainable weight, or an empty list.
 
-        It does not wait for the device.
+        The copy shows changes that torch's counters miss. It does not wait for the device.
         """
-        for tensor in reversed(self._tensors):
+        for tensor in reversed(self._sampled_parameters):
             is_plain = type(tensor) is sys.modules["torch"].nn.Parameter
             if is_plain and tensor.requires_grad and tensor.is_contiguous():
-                return [_copy_start(tensor)] if tensor.untyped_storage().nbytes() else []
+                is_freed = not tensor.untyped_storage().nbytes()
+                return [] if is_freed else [_copy_first_values(tensor)]
         return []
 
-    def _sample(self) -> list[Any]:
+    def _sample_parameters(self) -> list[torch.Tensor]:
+        """Return the first and last parameters of each model, if they have a version counter."""
         ends = []
         for module in self._modules:
             parameters = list(module.parameters())
-            ends += parameters[:SAMPLED] + parameters[-SAMPLED:]
+            ends += parameters[:SAMPLED_PER_END] + parameters[-SAMPLED_PER_END:]
         return [
             tensor
             for tensor in ends
@@ -58,7 +63,8 @@ class WeightsWatch:
         ]
 
 
-def _copy_start(tensor: Any) -> Any:
+def _copy_first_values(tensor: torch.Tensor) -> Any:
+    """Return a tensor's first values: as bytes from host memory, or as a clone on its device."""
     data = host_bytes(tensor)
     if data:
         return data[: COPIED_VALUES * tensor.itemsize]

@@ -16,9 +16,11 @@ NEVER_CLOSES = (
 
 
 class WindowWatch:
-    """Counts the ``steps`` of an open window, and warns about what the engine does not save.
+    """Counts the ``steps`` of an open accumulation window whose gradients KeepStep cannot save.
 
-    ``parts`` is the stage's own dict, which changes in place. ``warn`` takes a key and a text."""
+    It also warns about other changes that the engine does not save. ``parts`` is the stage's own
+    dict, which changes in place. ``warn`` takes a key and a text.
+    """
 
     def __init__(
         self, framework: FrameworkAdapter, parts: dict[str, Any], warn: Callable[[str, str], None]

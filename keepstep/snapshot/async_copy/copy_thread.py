@@ -26,7 +26,7 @@ from keepstep.snapshot.transfer.device_to_host import SideStreamCopy
 from keepstep.snapshot.writing.draft import SnapshotDraft
 
 SLOWEST_WRITE = 1e9  # bytes per second
-# For ``run.step`` to return, before the thread competes for its core and the GIL.
+# The time for ``run.step`` to return, before the thread competes for its core and the GIL.
 HEAD_START_S = 0.001
 
 
@@ -57,19 +57,16 @@ class CopyThread(threading.Thread):
         while task := self._tasks.get():
             work, ended = task
             work()
-            del task, work
+            del task, work  # they hold the tensors
             ended.set()
 
 
 class AsyncCopy:
-    """The background copy of one snapshot.
+    """The background copy of one snapshot. Create it on the training thread, under ``no_grad``.
 
-    Create it on the training thread, under ``no_grad``.
-
-    Raises RuntimeError if the device has no memory for it. The thread calls ``commit`` for a good
-    copy. Otherwise it sets ``changed`` to the path of a tensor, or ``error``. ``stall_s`` is the
-    time that training has lost on the host, and ``backlog_s`` the time that the host has waited for
-    the device.
+    ``steady`` watches the tensors that the thread reads while training goes on. The thread calls
+    ``commit`` for a good copy. Otherwise it sets ``changed`` to the path of a tensor, or ``error``.
+    The constructor raises RuntimeError if the device has no memory for the copy.
     """
 
     def __init__(
@@ -82,17 +79,18 @@ class AsyncCopy:
         self.draft = draft
         self._commit = commit
         self._thread = thread
-        self._steady: MutationGuard | None = steady
+        self._guard: MutationGuard | None = steady
         self._arrays = steady.with_clones(draft.arrays)
         draft.arrays = []
         self.download = SideStreamCopy(draft.devices) if draft.devices else None
         self.changed: str | None = None
         self.error: BaseException | None = None
-        self.stall_s = self.backlog_s = 0.0
-        self._released = threading.Event()
-        self._closed = threading.Event()
+        self.stall_s = 0.0  # the time that training has lost on the host
+        self.backlog_s = 0.0  # the time that the host has waited for the device
+        self._update_released = threading.Event()  # the tensors are copied, or the copy is queued
+        self._versions_checked = threading.Event()
         self._abandoned = threading.Event()
-        self._arrived_at = 0.0
+        self._download_arrived_at = 0.0  # 0 until then
         self._ended = threading.Event()
         thread.submit(partial(self._run, steady, threading.get_native_id()), self._ended)
 
@@ -103,31 +101,34 @@ class AsyncCopy:
         return self._ended.is_set()
 
     def reads(self, start: int, end: int) -> bool:
-        """Whether it may still read memory between these addresses."""
-        steady = self._steady
+        """Whether the copy may still read memory between these addresses.
+
+        It is False in the copying thread, which must not wait for itself.
+        """
+        guard = self._guard  # the thread drops it when it ends
         return (
-            steady is not None
-            and steady.split.overlaps(start, end)
+            guard is not None
+            and guard.split.overlaps(start, end)
             and threading.current_thread() is not self._thread
         )
 
     def wait(self) -> None:
         """Return once the caller may change the tensors, on its current stream."""
         begun = time.perf_counter()
-        self._released.wait()
-        self._close()
-        if self.download and not self._arrived_at:
+        self._update_released.wait()
+        self._check_versions_once()
+        if self.download and not self._download_arrived_at:
             self.download.hold_current_stream()
         self.stall_s += time.perf_counter() - begun
 
     def join(self) -> None:
-        """Wait until the flight has ended."""
+        """Wait until the copy has ended. Book the wait for the device apart from the stall."""
         if self.has_ended:
             return
         begun = time.perf_counter()
-        self._released.wait()
-        self._close()
-        if self.download and not self._arrived_at and not self.has_ended:
+        self._update_released.wait()
+        self._check_versions_once()
+        if self.download and not self._download_arrived_at and not self.has_ended:
             self.download.wait()
             self.backlog_s = time.perf_counter() - begun
             begun = time.perf_counter()
@@ -135,89 +136,96 @@ class AsyncCopy:
         self.stall_s += time.perf_counter() - begun
 
     def abandon(self, patience_s: float) -> None:
-        """Let the thread finish, but give up on a device after ``patience_s``: it may be stuck in a
-        collective.
+        """Let the thread finish, but give up on a device after ``patience_s``.
+
+        The device may be stuck in a collective. Work on the host always ends, so it has no limit.
         """
         self._ended.wait(patience_s if self.download else None)
         self._abandoned.set()
-        self._ended.wait(None if self._arrived_at else patience_s)
+        self._ended.wait(None if self._download_arrived_at else patience_s)
 
-    def _close(self) -> None:
-        """Compare the versions for the last time.
+    def _check_versions_once(self) -> None:
+        """Compare the tensors' versions for the last time. Later changes come after the copy.
 
-        Whatever changes from now on comes after the copy. It takes no lock, because a signal
+        Both threads call this, and the first to finish decides. It takes no lock, because a signal
         handler may interrupt it and wait for the thread.
         """
-        steady = self._steady
-        found = steady and not self._closed.is_set() and steady.counted_change()
-        # Otherwise the other thread has finished first, and the update may have begun.
-        if found and not self._closed.is_set():
-            self.changed = self.changed or found
-        self._closed.set()
+        guard = self._guard
+        if guard is not None and not self._versions_checked.is_set():
+            changed_path = guard.counted_change()
+            # If the other thread has finished meanwhile, the change may come from the update.
+            if changed_path and not self._versions_checked.is_set():
+                self.changed = self.changed or changed_path
+        self._versions_checked.set()
 
     # -- the thread
 
-    def _run(self, steady: MutationGuard, trainer: int) -> None:
+    def _run(self, guard: MutationGuard, training_thread_id: int) -> None:
+        """Copy the snapshot, and commit it if nothing has changed. It never raises."""
         try:
             time.sleep(HEAD_START_S)
-            delayed_s, used_s = _run_queue_seconds(trainer), time.thread_time()
+            delay_before_s = _run_queue_seconds(training_thread_id)
+            cpu_before_s = time.thread_time()
             with sys.modules["torch"].no_grad():
-                is_whole = self._copy(steady)
-            self.stall_s += min(
-                _run_queue_seconds(trainer) - delayed_s, time.thread_time() - used_s
-            )
-            if is_whole and self.changed is None:
+                is_complete = self._copy(guard)
+            # Training's wait for a core is our fault only as far as this thread has used one.
+            training_delay_s = _run_queue_seconds(training_thread_id) - delay_before_s
+            self.stall_s += min(training_delay_s, time.thread_time() - cpu_before_s)
+            if is_complete and self.changed is None:
                 self._commit()
         except BaseException as error:
             # The training thread reports it, and would otherwise wait for ever.
             self.error = error.with_traceback(None)
         finally:
             self._arrays = []
-            self._steady = None
-            self._released.set()
+            self._guard = None
+            self._update_released.set()
 
-    def _copy(self, steady: MutationGuard) -> bool:
+    def _copy(self, guard: MutationGuard) -> bool:
         """Fill the slot, and look for changes. Return False if it gave up."""
         draft = self.draft
         arrays = self._arrays
         download = self.download
-        split = steady.split
+        split = guard.split
         if download:
             download.enter()
-        # They keep the memory, also after ``tensor.data = other``.
-        aliases = [tensor.detach() for tensor in steady.tensors]
+        # These aliases keep the memory alive, even after ``tensor.data = other``.
+        aliases = [tensor.detach() for tensor in guard.tensors]
         for i, alias in zip(split.indices, aliases, strict=True):
             arrays[i] = alias
-        changed = steady.counted_change(aliases)
-        if changed:
-            self.changed = changed
+        changed_path = guard.counted_change(aliases)
+        if changed_path:
+            self.changed = changed_path
             return False
         draft.open()
         if download:
             arrays = download.queue(draft.parts(arrays), draft.slot.is_locked)
-            steady.reading, after = download.fetch(steady.reading, steady.probe.read(aliases))
-            self._released.set()
+            guard.reading, reading_after = download.fetch(guard.reading, guard.probe.read(aliases))
+            self._update_released.set()
             if not download.poll(self._abandoned):
                 return False
-            self._arrived_at = time.perf_counter()
+            self._download_arrived_at = time.perf_counter()
             draft.fill(arrays)
         else:
             draft.fill(arrays)
-            after = steady.probe.read(aliases, unmoved=split.is_unmoved(aliases))
-            self._released.set()
-        # torch counts a change only when it is done.
-        self._closed.wait(split.largest / SLOWEST_WRITE)
-        self._close()
+            reading_after = guard.probe.read(aliases, unmoved=split.is_unmoved(aliases))
+            self._update_released.set()
+        # torch counts a change only when it is done, so give a running one time to finish.
+        self._versions_checked.wait(split.largest / SLOWEST_WRITE)
+        self._check_versions_once()
         targets = draft.targets()
-        copied = steady.probe.read_copies([targets[i] for i in split.indices])
-        self.changed = self.changed or steady.difference(after) or steady.difference(copied)
+        reading_of_copies = guard.probe.read_copies([targets[i] for i in split.indices])
+        # The values must be the same before the copy, after it, and in the slot.
+        self.changed = (
+            self.changed or guard.difference(reading_after) or guard.difference(reading_of_copies)
+        )
         return True
 
 
-def _run_queue_seconds(thread: int) -> float:
-    """Return the seconds that a thread could have run but had no core, or 0 if the kernel does not
-    say.
-    """
+def _run_queue_seconds(thread_id: int) -> float:
+    """Return how long a thread has waited for a core in all, or 0 if the kernel does not say."""
     with contextlib.suppress(OSError, IndexError, ValueError):
-        return int(Path(f"/proc/self/task/{thread}/schedstat").read_text().split()[1]) / 1e9
+        fields = Path(f"/proc/self/task/{thread_id}/schedstat").read_text().split()
+        waited_ns = int(fields[1])
+        return waited_ns / 1e9
     return 0.0

@@ -9,13 +9,18 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from operator import eq
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from keepstep.snapshot.async_copy.tensor_probe import TensorProbe
 from keepstep.state.tree import LeafSpec
 
-CLONED_SHARE = 1 / 8  # of the steady bytes; clones take time, and memory on the device
-CLONED_BYTES = (1 << 20, 256 << 20)  # always allowed, and never exceeded
+if TYPE_CHECKING:
+    import torch
+
+# How much we may clone. Clones take time, and memory on the device.
+CLONED_SHARE = 1 / 8  # of the steady bytes
+MIN_CLONED_BYTES = 1 << 20  # this much is always allowed
+MAX_CLONED_BYTES = 256 << 20
 
 
 class OptimizerTensors(NamedTuple):
@@ -24,73 +29,84 @@ class OptimizerTensors(NamedTuple):
     The owner of each is the parameter or moment that it is, or that it is inside of.
     """
 
-    owners: list[Any]
-    tensors: list[Any]
+    owners: list[torch.Tensor]
+    tensors: list[torch.Tensor]
     addresses: list[int]
     aliased: frozenset[int]  # addresses at which the script can write without a trace
 
 
 class SteadySplit:
-    """Which ``arrays`` are steady, and how to read them. Those with an alias are summed.
+    """Says which ``arrays`` of a snapshot are steady, and how to probe them for changes.
 
-    It holds no tensor, so it can serve each snapshot that it ``fits``."""
+    Steady tensors are those that only an optimizer's update should change. The split holds no
+    tensor, so it can serve each snapshot that it ``fits``.
+    """
 
     def __init__(
         self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: OptimizerTensors
     ) -> None:
-        places = {address: place for place, address in enumerate(owned.addresses)}
-        candidates = (
+        owned_index_by_address = {address: i for i, address in enumerate(owned.addresses)}
+        # The probe reads elements of up to 8 bytes.
+        can_be_probed = (
             i
             for i, spec in enumerate(specs)
             if spec.kind == "torch" and spec.size and spec.dtype != "complex128"
         )
+        # The indices of the steady arrays. An inference tensor has no version to compare.
         self.indices = [
-            i for i in candidates if arrays[i].data_ptr() in places and not arrays[i].is_inference()
+            i
+            for i in can_be_probed
+            if arrays[i].data_ptr() in owned_index_by_address and not arrays[i].is_inference()
         ]
         self.others = sorted(set(range(len(specs))) - set(self.indices))
+
+        # These lists have one item for each steady array.
         tensors = [arrays[i] for i in self.indices]
         self.paths = [specs[i].path for i in self.indices]
         self.addresses = [tensor.data_ptr() for tensor in tensors]
         self._strides = [tensor.stride() for tensor in tensors]
-        self.places = [places[address] for address in self.addresses]  # in ``owned``
-        self._ascending = sorted(self.addresses)
-        self._source = specs, owned.addresses, owned.aliased
+        self.places = [owned_index_by_address[address] for address in self.addresses]
         sizes = [specs[i].size for i in self.indices]
-        self.largest = max(sizes, default=0)  # bytes
-        allowed = min(max(sum(sizes) * CLONED_SHARE, CLONED_BYTES[0]), CLONED_BYTES[1])
-        self.is_most = bool(sizes) and sum(spec.size for spec in specs) - sum(sizes) <= allowed
-        self.probe = TensorProbe(
-            tensors, [n for n, address in enumerate(self.addresses) if address in owned.aliased]
-        )
+
+        self._sorted_addresses = sorted(self.addresses)
+        self._made_for = specs, owned.addresses, owned.aliased
+        self.largest = max(sizes, default=0)
+        cloned_bytes = sum(spec.size for spec in specs) - sum(sizes)
+        allowed_bytes = min(max(sum(sizes) * CLONED_SHARE, MIN_CLONED_BYTES), MAX_CLONED_BYTES)
+        self.is_most = bool(sizes) and cloned_bytes <= allowed_bytes
+        # A write through an alias leaves the version alone, so the probe sums those tensors.
+        aliased = [i for i, address in enumerate(self.addresses) if address in owned.aliased]
+        self.probe = TensorProbe(tensors, summed=aliased)
 
     def fits(
         self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: OptimizerTensors
     ) -> bool:
-        if not self.is_most or (specs, owned.addresses, owned.aliased) != self._source:
+        """Whether this split can serve another snapshot: the same arrays, in the same memory."""
+        if not self.is_most or (specs, owned.addresses, owned.aliased) != self._made_for:
             return False
         return self.is_unmoved([arrays[i] for i in self.indices])
 
-    def is_unmoved(self, tensors: Sequence[Any]) -> bool:
+    def is_unmoved(self, tensors: Sequence[torch.Tensor]) -> bool:
         """Whether ``tensors`` have the addresses and strides of the steady ones."""
-        kind = sys.modules["torch"].Tensor
-        return all(map(eq, map(kind.data_ptr, tensors), self.addresses)) and all(
-            map(eq, map(kind.stride, tensors), self._strides)
-        )
+        tensor_class = sys.modules["torch"].Tensor
+        addresses = map(tensor_class.data_ptr, tensors)
+        strides = map(tensor_class.stride, tensors)
+        return all(map(eq, addresses, self.addresses)) and all(map(eq, strides, self._strides))
 
     def overlaps(self, start: int, end: int) -> bool:
-        """Whether a tensor begins between these addresses. fully_shard asks twice per parameter and
-        step.
+        """Whether a steady tensor begins between these addresses.
+
+        It must be fast, because fully_shard asks twice per parameter and step.
         """
-        return bisect_left(self._ascending, start) < bisect_left(self._ascending, end)
+        return bisect_left(self._sorted_addresses, start) < bisect_left(self._sorted_addresses, end)
 
 
 class MutationGuard:
-    """The steady ``tensors`` of one snapshot, with their versions and a ``reading`` on the current
-    stream.
+    """Notices if the steady ``tensors`` of one snapshot change. Create it under ``no_grad``.
 
-    Create it under ``no_grad``.
-
-    ``whole``: sum all of them. It keeps no storage alive that the script has replaced.
+    It notes their versions, and takes a ``reading`` of their values on the current stream. With
+    ``whole``, the reading includes the sum of each tensor. It keeps no storage alive that the
+    script has replaced.
     """
 
     def __init__(
@@ -100,7 +116,7 @@ class MutationGuard:
         self.tensors = [arrays[i] for i in split.indices]
         # A DTensor counts its changes apart from its shard's.
         self._owners = [owned.owners[place] for place in split.places]
-        self._versions = self._count()
+        self._versions = self._read_versions()
         self.probe = split.probe.with_all_summed(self.tensors) if whole else split.probe
         self.reading = self.probe.read(self.tensors, unmoved=True)
 
@@ -111,28 +127,24 @@ class MutationGuard:
             result[i] = arrays[i].clone() if hasattr(arrays[i], "clone") else arrays[i].copy()
         return result
 
-    def counted_change(self, aliases: Sequence[Any] | None = None) -> str | None:
-        """Return the path of a tensor that torch knows to be changed, or that is in other memory
-        now or in ``aliases``.
+    def counted_change(self, aliases: Sequence[torch.Tensor] | None = None) -> str | None:
+        """Return the path of a tensor whose version or address has changed, or None.
+
+        ``aliases`` are detached views of the tensors. If given, their addresses count instead.
         """
         addresses = [tensor.data_ptr() for tensor in aliases or self.tensors]
-        counts = self._count()
-        if (counts, addresses) == (self._versions, self.split.addresses):
+        versions = self._read_versions()
+        if versions == self._versions and addresses == self.split.addresses:
             return None
-        found = zip(
-            self.split.paths, self._versions, counts, self.split.addresses, addresses, strict=True
-        )
-        return next(
-            (
-                path
-                for path, version, count, before, now in found
-                if version != count or before != now
-            ),
-            None,
-        )
+        before = zip(self._versions, self.split.addresses, strict=True)
+        now = zip(versions, addresses, strict=True)
+        for path, old, new in zip(self.split.paths, before, now, strict=True):
+            if old != new:
+                return path
+        return None
 
-    def difference(self, reading: Sequence[Any]) -> str | None:
-        """Return the path of a tensor whose values differ in ``reading``.
+    def difference(self, reading: Sequence[torch.Tensor]) -> str | None:
+        """Return the path of a tensor whose values in ``reading`` differ from the first, or None.
 
         It waits for readings on a device.
         """
@@ -141,26 +153,26 @@ class MutationGuard:
         )
         return None if index is None else self.split.paths[index]
 
-    def change(self, streams: Sequence[Any]) -> str | None:
+    def change(self, streams: Sequence[torch.Stream]) -> str | None:
         """Return the path of a tensor that has changed in any way that we can see.
 
         It reads on ``streams``, and waits for them. Raises RuntimeError without memory or a thread.
         """
-        # The caller may be in a forward pass, where tracers, autocast and selective checkpointing
-        # would take our operations for its own.
+        # Use another thread. The caller may be in a forward pass, where tracers, autocast and
+        # selective checkpointing would take our operations for its own.
         with ThreadPoolExecutor(1, "keepstep-probe") as thread:
-            return thread.submit(self._change, streams).result()
+            return thread.submit(self._find_change_on_streams, streams).result()
 
-    def _change(self, streams: Sequence[Any]) -> str | None:
+    def _find_change_on_streams(self, streams: Sequence[torch.Stream]) -> str | None:
         torch = sys.modules["torch"]
         for stream in streams:
-            # A new thread would start GPU 0.
+            # Without this, a new thread would initialize GPU 0.
             torch.accelerator.set_device_index(stream.device.index)
             torch.accelerator.set_stream(stream)
         with torch.no_grad():
             return self.counted_change() or self.difference(self.probe.read(self.tensors))
 
-    def _count(self) -> list[int]:
+    def _read_versions(self) -> list[int]:
         return [
             tensor._version + owner._version
             for tensor, owner in zip(self.tensors, self._owners, strict=True)

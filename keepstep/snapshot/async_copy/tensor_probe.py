@@ -13,40 +13,48 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from operator import mul
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.snapshot.formats.slots import SLOTS
 
+if TYPE_CHECKING:
+    import torch
+
+# For each group of tensors, a fast function that takes its samples, if there is one.
 _Gathers = Sequence[Callable[[], Any] | None]
 SAMPLES = 8  # elements of each tensor
-# By bytes; NaN equals itself in these, and their sums are exact.
+# We read elements as integers of the same size: then NaN equals itself, and sums are exact.
 _INTEGERS = {1: "uint8", 2: "int16", 4: "int32", 8: "int64"}
 
 
 class TensorProbe:
-    """Reads samples along the diagonal of each tensor, and the sums of those at the indices
-    ``summed``.
+    """Takes readings of tensors, which differ if their values have changed.
 
-    A sum takes a pass over memory. A reading does not depend on a tensor's device or strides.
+    A reading has samples along the diagonal of each tensor, and the sums of those at the indices
+    ``summed``. A sum takes a pass over memory. A reading does not depend on a tensor's device or
+    strides.
     """
 
-    def __init__(self, tensors: Sequence[Any], summed: Sequence[int]) -> None:
-        # Only an optimizer touches its counters.
-        self._sampled = _groups(tensors, (i for i, one in enumerate(tensors) if one.dim()))
-        self._summed = _groups(tensors, summed)
+    def __init__(self, tensors: Sequence[torch.Tensor], summed: Sequence[int]) -> None:
+        # Leave out scalars: they are an optimizer's counters, which nothing else touches.
+        sampled = (i for i, tensor in enumerate(tensors) if tensor.dim())
+        self._sampled_groups = _group_indices(tensors, sampled)
+        self._summed_groups = _group_indices(tensors, summed)
         self._gathers = self._plan_gathers(tensors)
-        self._of_copies: dict[tuple[int, ...], _Gathers] = {}  # by the addresses of the copies
+        self._gathers_of_copies: dict[
+            tuple[int, ...], _Gathers
+        ] = {}  # by the addresses of the copies
 
-    def _plan_gathers(self, tensors: Sequence[Any]) -> _Gathers:
-        return [_gather([tensors[i] for i in indices]) for indices in self._sampled]
+    def _plan_gathers(self, tensors: Sequence[torch.Tensor]) -> _Gathers:
+        return [_plan_gather([tensors[i] for i in indices]) for indices in self._sampled_groups]
 
-    def with_all_summed(self, tensors: Sequence[Any]) -> TensorProbe:
+    def with_all_summed(self, tensors: Sequence[torch.Tensor]) -> TensorProbe:
         """Return a probe that also sums each of the same tensors."""
         probe = copy.copy(self)
-        probe._summed = _groups(tensors, range(len(tensors)))
+        probe._summed_groups = _group_indices(tensors, range(len(tensors)))
         return probe
 
-    def read(self, tensors: Sequence[Any], unmoved: bool = False) -> list[Any]:
+    def read(self, tensors: Sequence[torch.Tensor], unmoved: bool = False) -> list[torch.Tensor]:
         """Return a reading: matrices of integers with one row per tensor.
 
         Call it under ``no_grad``.
@@ -54,90 +62,103 @@ class TensorProbe:
         ``unmoved``: the tensors have the addresses and strides of the first ones. That is much
         faster.
         """
-        return self._read(tensors, self._gathers if unmoved else [None] * len(self._sampled))
+        gathers = self._gathers if unmoved else [None] * len(self._sampled_groups)
+        return self._read(tensors, gathers)
 
-    def read_copies(self, copies: Sequence[Any]) -> list[Any]:
+    def read_copies(self, copies: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Like ``read``, for the contiguous copies in a slot.
 
-        An operation for each would take the GIL from training as many times.
+        It plans gathers for each slot, because an operation for each tensor would take the GIL
+        from training as many times.
         """
-        addresses = tuple(one.data_ptr() for one in copies)
-        if addresses not in self._of_copies:
-            if len(self._of_copies) == SLOTS:
-                self._of_copies.clear()
-            self._of_copies[addresses] = self._plan_gathers(copies)
-        return self._read(copies, self._of_copies[addresses])
+        addresses = tuple(tensor.data_ptr() for tensor in copies)
+        if addresses not in self._gathers_of_copies:
+            if len(self._gathers_of_copies) == SLOTS:
+                self._gathers_of_copies.clear()
+            self._gathers_of_copies[addresses] = self._plan_gathers(copies)
+        return self._read(copies, self._gathers_of_copies[addresses])
 
-    def _read(self, tensors: Sequence[Any], gathers: _Gathers) -> list[Any]:
-        sampled = zip(self._sampled, gathers, strict=True)
+    def _read(self, tensors: Sequence[torch.Tensor], gathers: _Gathers) -> list[torch.Tensor]:
+        """Return one matrix for each sampled group, then one for each summed group."""
+        sampled = zip(self._sampled_groups, gathers, strict=True)
         samples = [
-            gather() if gather else _samples([tensors[i] for i in indices])
+            gather() if gather else _read_samples([tensors[i] for i in indices])
             for indices, gather in sampled
         ]
-        return samples + [_sums([tensors[i] for i in indices]) for indices in self._summed]
+        return samples + [
+            _read_sums([tensors[i] for i in indices]) for indices in self._summed_groups
+        ]
 
-    def first_difference(self, before: Sequence[Any], after: Sequence[Any]) -> int | None:
+    def first_difference(
+        self, before: Sequence[torch.Tensor], after: Sequence[torch.Tensor]
+    ) -> int | None:
         """Return the index of a tensor in which two readings on the host differ, or None."""
-        for indices, old, new in zip(self._sampled + self._summed, before, after, strict=True):
+        groups = self._sampled_groups + self._summed_groups
+        for indices, old, new in zip(groups, before, after, strict=True):
             if not old.equal(new):
-                return indices[int((old != new).any(1).nonzero()[0])]
+                changed_rows = (old != new).any(1).nonzero()  # a row stands for a tensor
+                return indices[int(changed_rows[0])]
         return None
 
 
-def _groups(tensors: Sequence[Any], indices: Iterable[int]) -> list[list[int]]:
+def _group_indices(tensors: Sequence[torch.Tensor], indices: Iterable[int]) -> list[list[int]]:
+    """Group the indices by the device and dtype of their tensors, so each group can be stacked."""
     groups = defaultdict(list)
     for i in indices:
         groups[tensors[i].device, tensors[i].dtype].append(i)
     return list(groups.values())
 
 
-def _integer(group: Sequence[Any]) -> Any:
+def _integer_dtype(group: Sequence[torch.Tensor]) -> Any:
+    """Return torch's integer dtype with the element size of these tensors."""
     return getattr(sys.modules["torch"], _INTEGERS[group[0].itemsize])
 
 
-def _sums(group: Sequence[Any]) -> Any:
-    integer = _integer(group)
-    return (
-        sys.modules["torch"]
-        .stack([one.detach().view(integer).sum(dtype=integer) for one in group])
-        .view(-1, 1)
-    )
+def _read_sums(group: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return a column with the sum of each tensor's elements, read as integers."""
+    integer = _integer_dtype(group)
+    sums = [tensor.detach().view(integer).sum(dtype=integer) for tensor in group]
+    column: torch.Tensor = sys.modules["torch"].stack(sums).view(-1, 1)
+    return column
 
 
-def _samples(group: Sequence[Any]) -> Any:
-    rows = sys.modules["torch"].cat(
-        [one.as_strided((SAMPLES,), (_diagonal(one.shape, one.stride()),)) for one in group]
-    )
-    return rows.view(_integer(group)).view(-1, SAMPLES)
+def _read_samples(group: Sequence[torch.Tensor]) -> torch.Tensor:
+    """Return a matrix with SAMPLES elements from each tensor's diagonal, read as integers."""
+    diagonals = [
+        tensor.as_strided((SAMPLES,), (_diagonal_stride(tensor.shape, tensor.stride()),))
+        for tensor in group
+    ]
+    samples: torch.Tensor = sys.modules["torch"].cat(diagonals)
+    return samples.view(_integer_dtype(group)).view(-1, SAMPLES)
 
 
-def _gather(group: Sequence[Any]) -> Callable[[], Any] | None:
-    """Return a function that takes the ``_samples`` of tensors in host memory in one operation.
+def _plan_gather(group: Sequence[torch.Tensor]) -> Callable[[], torch.Tensor] | None:
+    """Return a function that does ``_read_samples(group)`` in one operation, by addresses.
 
-    It keeps none of them alive.
+    It keeps no tensor alive. Return None unless all have their plain values in host memory.
     """
     import numpy as np
 
     torch = sys.modules["torch"]
-    width = group[0].itemsize
-    if not all(
-        one.is_cpu and one.data_ptr() % width == 0 and not one.is_neg() and not one.is_conj()
-        for one in group
-    ):
-        return None
-    starts, steps = np.hsplit(
-        np.array([(one.data_ptr() // width, _diagonal(one.shape, one.stride())) for one in group]),
-        2,
-    )
-    first = int(starts.min())
-    places = starts - first + steps * np.arange(SAMPLES)
-    # Only ``places`` in it are ours.
-    memory = (ctypes.c_char * ((int(places.max()) + 1) * width)).from_address(first * width)
-    # Not a tensor, because a script's dispatch mode would crash if it read all of it.
-    span = np.frombuffer(memory, dtype=_INTEGERS[width])
-    return lambda: torch.from_numpy(span.take(places))
+    itemsize = group[0].itemsize
+    for tensor in group:
+        is_addressable = tensor.is_cpu and tensor.data_ptr() % itemsize == 0
+        if not is_addressable or tensor.is_neg() or tensor.is_conj():
+            return None
+    # See the memory as one array that spans all tensors. These positions count its elements.
+    starts = np.array([[tensor.data_ptr() // itemsize] for tensor in group])
+    strides = np.array([[_diagonal_stride(tensor.shape, tensor.stride())] for tensor in group])
+    lowest = int(starts.min())
+    positions = starts - lowest + strides * np.arange(SAMPLES)
+    span_bytes = (int(positions.max()) + 1) * itemsize
+    # We may read only ``positions`` of it.
+    memory: Any = (ctypes.c_char * span_bytes).from_address(lowest * itemsize)
+    # It must not be a tensor, because a script's dispatch mode would crash if it read all of it.
+    span = np.frombuffer(memory, dtype=_INTEGERS[itemsize])
+    return lambda: torch.from_numpy(span.take(positions))
 
 
 @lru_cache(maxsize=4096)
-def _diagonal(shape: tuple[int, ...], strides: tuple[int, ...]) -> int:
+def _diagonal_stride(shape: tuple[int, ...], strides: tuple[int, ...]) -> int:
+    """Return the distance, in elements, that spreads SAMPLES evenly along a tensor's diagonal."""
     return sum(map(mul, ((length - 1) // (SAMPLES - 1) for length in shape), strides))

@@ -8,7 +8,7 @@ differs between ranks, the first is used. A DeepSpeed engine gives the tree of i
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -36,10 +36,9 @@ COMPILED = "_orig_mod"  # torch.compile puts this into the names of a compiled s
 class ShardJoiner:
     """Joins what the ranks saved of a part into one tree.
 
-    ``rank``: take the values that are not sharded only from this rank.
-
-    ``differing`` collects the names whose values differ between
-    ranks, and ``subclasses`` those of tensor subclasses. ``digest`` returns a checksum of a piece.
+    If ``rank`` is set, values that are not sharded come only from that rank. ``digest`` returns a
+    checksum of a piece. On the way, ``differing`` collects the names whose values differ between
+    ranks, and ``subclasses`` the names of tensor subclasses.
     """
 
     rank: int | None
@@ -48,88 +47,104 @@ class ShardJoiner:
     subclasses: list[str] = field(default_factory=list)
 
     def part(self, name: str, by_rank: Sequence[SavedStage]) -> Any:
-        """Return the tree of a part, given one stage as each rank saved it. Raises StateError."""
+        """Return the tree of a part, given one stage as each rank saved it. Raises StateError.
+
+        A part may have a replicated half, a rank-local half, or both.
+        """
         first = by_rank[0]
-        states = {
+        local_states = {
             rank: stage.own.parts[name]
             for rank, stage in enumerate(by_rank)
             if name in stage.own.parts
         }
         # The framework itself treats rank 0's buffers as the true ones.
         if name in first.own.lead and self.rank is None:
-            states = {0: states[0]}
-        holders = dict(enumerate(by_rank)) if first.own.has_own_replica else {self.rank or 0: first}
-        trees = (
-            [self._join((), {rank: stage.shared[name] for rank, stage in holders.items()})]
-            if name in first.shared
-            else []
-        )
-        trees += [self._join((), states)] if states else []
-        return _strip_compile_prefix(trees[0] | trees[1] if len(trees) > 1 else trees[0])
+            local_states = {0: local_states[0]}
+
+        halves = []
+        if name in first.shared:
+            if first.own.has_own_replica:
+                replicas = {rank: stage.shared[name] for rank, stage in enumerate(by_rank)}
+            else:
+                replicas = {self.rank or 0: first.shared[name]}
+            halves.append(self._join((), replicas))
+        if local_states:
+            halves.append(self._join((), local_states))
+        tree = halves[0] | halves[1] if len(halves) > 1 else halves[0]
+        return _strip_compile_prefix(tree)
 
     def _join(self, path: tuple[Any, ...], nodes: dict[int, Any]) -> Any:
-        """``nodes``: by rank."""
-        first = nodes[self.rank] if self.rank in nodes else next(iter(nodes.values()))
-        alike = {rank: node for rank, node in nodes.items() if _form(node) == _form(first)}
-        if self.rank is None and (
-            len(alike) < len(nodes) or not all(self._same(first, node) for node in alike.values())
-        ):
-            self.differing.append(dotted_name(path))
-        if is_sharded_node(first):
+        """Join the nodes that the ranks have at ``path``. ``nodes`` has them by rank.
+
+        The node of ``rank``, or else the first, is the reference. Other forms are ignored.
+        """
+        reference = nodes[self.rank] if self.rank in nodes else next(iter(nodes.values()))
+        form = _describe_form(reference)
+        alike = {rank: node for rank, node in nodes.items() if _describe_form(node) == form}
+        if self.rank is None:
+            all_agree = len(alike) == len(nodes) and all(
+                self._are_equal(reference, node) for node in alike.values()
+            )
+            if not all_agree:
+                self.differing.append(dotted_name(path))
+
+        def children(key: Any) -> dict[int, Any]:
+            return {rank: node[key] for rank, node in alike.items()}
+
+        if is_sharded_node(reference):
             return _join_pieces(dotted_name(path), list(alike.values()))
-        if is_flat_node(first):
-            array = _join_pieces(dotted_name(path), [node["data"] for node in alike.values()])
-            return replace(array, spec=replace(array.spec, shape=_parse_shape(first[FLAT])))
-        if is_subclass_node(first):
-            self.subclasses.append(f"{dotted_name(path)} ({first[SUBCLASS][1]})")
-            return _unwrap_subclass(
-                first, self._join(path, {rank: node["inner"] for rank, node in alike.items()})
-            )
-        if isinstance(first, dict) and ARRAY in first:
-            return self._join(path, {rank: node["data"] for rank, node in alike.items()})
-        if isinstance(first, dict) and SCATTERED in first:
-            return self._entries(
-                path, {rank: node[SCATTERED] for rank, node in alike.items()}, None
-            )
-        if isinstance(first, dict):
-            return type(first)(self._entries(path, alike, None if self.rank is None else first))
-        if isinstance(first, list | tuple):
-            return type(first)(
-                self._join((*path, i), {rank: node[i] for rank, node in alike.items()})
-                for i in range(len(first))
-            )
-        return first
+        if is_flat_node(reference):
+            array = _join_pieces(dotted_name(path), list(children("data").values()))
+            return replace(array, spec=replace(array.spec, shape=_parse_shape(reference[FLAT])))
+        if is_subclass_node(reference):
+            class_name = reference[SUBCLASS][1]
+            self.subclasses.append(f"{dotted_name(path)} ({class_name})")
+            return _unwrap_subclass(reference, self._join(path, children("inner")))
+        if isinstance(reference, dict):
+            if ARRAY in reference:
+                return self._join(path, children("data"))
+            if SCATTERED in reference:
+                return self._join_entries(path, children(SCATTERED), keys=None)
+            keys = None if self.rank is None else reference
+            return type(reference)(self._join_entries(path, alike, keys))
+        if isinstance(reference, list | tuple):
+            items = (self._join((*path, i), children(i)) for i in range(len(reference)))
+            return type(reference)(items)
+        return reference
 
-    def _entries(
-        self, path: tuple[Any, ...], nodes: dict[int, Any], only: dict[Any, Any] | None
+    def _join_entries(
+        self, path: tuple[Any, ...], nodes: dict[int, Any], keys: Iterable[Any] | None
     ) -> dict[Any, Any]:
-        keys = (
-            dict.fromkeys(key for node in nodes.values() for key in node) if only is None else only
-        )
-        return {
-            key: self._join(
-                (*path, key), {rank: node[key] for rank, node in nodes.items() if key in node}
-            )
-            for key in keys
-            if key != ENGINE
-        }
+        """Join the ranks' dicts key by key. Without ``keys``, take those that any rank has."""
+        if keys is None:
+            keys = dict.fromkeys(key for node in nodes.values() for key in node)
+        joined = {}
+        for key in keys:
+            if key != ENGINE:  # of a DeepSpeed engine, only the module is wanted
+                values = {rank: node[key] for rank, node in nodes.items() if key in node}
+                joined[key] = self._join((*path, key), values)
+        return joined
 
-    def _same(self, a: Any, b: Any) -> bool:
+    def _are_equal(self, first: Any, second: Any) -> bool:
         """Whether two nodes of the same form are equal, apart from their children."""
-        if a is b or isinstance(a, dict | list | tuple):
+        if first is second or isinstance(first, dict | list | tuple):
             return True
-        return (
-            self.digest(a.pieces[0][1]) == self.digest(b.pieces[0][1])
-            if isinstance(a, StoredArray)
-            else trees_equal(a, b)
-        )
+        if isinstance(first, StoredArray):
+            return self.digest(_only_piece(first)) == self.digest(_only_piece(second))
+        return trees_equal(first, second)
 
 
 def dotted_name(path: Sequence[Any]) -> str:
     return ".".join(map(str, path))
 
 
-def _form(node: Any) -> Any:
+def _only_piece(array: StoredArray) -> StoredPiece:
+    """Return the piece of an array that is still as one rank saved it."""
+    _, piece = array.pieces[0]
+    return piece
+
+
+def _describe_form(node: Any) -> Any:
     """Return what must be equal before two nodes can be joined."""
     if isinstance(node, dict):
         return type(node), node.get(SHARDED), node.get(SUBCLASS), ARRAY in node, SCATTERED in node
@@ -152,6 +167,7 @@ def _parse_shape(lengths: Sequence[Any]) -> tuple[int, ...]:
 
 
 def _join_pieces(name: str, nodes: Sequence[dict[str, Any]]) -> StoredArray:
+    """Return the whole array for the ranks' sharded nodes, still unread. Raises StateError."""
     saved = [piece for node in nodes for piece in node["pieces"]]
     if any(offset is None for offset, _ in saved):
         layout = " x ".join(nodes[0]["placements"])
@@ -161,32 +177,34 @@ def _join_pieces(name: str, nodes: Sequence[dict[str, Any]]) -> StoredArray:
         )
     shape = _parse_shape(nodes[0][SHARDED])
     largest = max((array.spec for _, array in saved), key=lambda spec: spec.size)
-    size = math.prod(shape) * (largest.size // max(1, math.prod(largest.shape)))
+    itemsize = largest.size // max(1, math.prod(largest.shape))
+    size = math.prod(shape) * itemsize
     pieces = [
-        (ShardBox(tuple(offset), array.spec.shape), array.pieces[0][1]) for offset, array in saved
+        (ShardBox(tuple(offset), array.spec.shape), _only_piece(array)) for offset, array in saved
     ]
     return StoredArray(replace(largest, shape=shape, size=size), pieces)
 
 
 def _unwrap_subclass(node: dict[str, Any], inner: dict[str, Any]) -> Any:
-    """Return the arrays inside a tensor subclass by name, or the only one if it has the form of the
-    whole.
+    """Return ``inner``, the arrays inside a tensor subclass by name.
+
+    If there is only one, with the dtype and shape of the whole tensor, return that instead.
     """
     first = next(iter(inner.values()))
-    is_whole = isinstance(first, StoredArray) and (first.spec.dtype, list(first.spec.shape)) == (
-        node["dtype"],
-        node["shape"],
-    )
-    return first if is_whole and len(inner) == 1 else inner
+    if not isinstance(first, StoredArray):
+        return inner
+    is_like_whole = (first.spec.dtype, list(first.spec.shape)) == (node["dtype"], node["shape"])
+    return first if is_like_whole and len(inner) == 1 else inner
 
 
 def _strip_compile_prefix(tree: Any) -> Any:
+    """Remove the word that torch.compile adds from the dotted keys of a state dict."""
     if not isinstance(tree, dict):
         return tree
-    names = [
-        dotted_name([word for word in key.split(".") if word != COMPILED])
-        if isinstance(key, str)
-        else key
-        for key in tree
-    ]
-    return type(tree)(dict(zip(names, tree.values(), strict=True)))
+    renamed = {}
+    for key, value in tree.items():
+        if isinstance(key, str):
+            renamed[dotted_name([word for word in key.split(".") if word != COMPILED])] = value
+        else:
+            renamed[key] = value
+    return type(tree)(renamed)

@@ -8,7 +8,7 @@ coordinators use it too.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from io import RawIOBase
 from typing import BinaryIO
 
@@ -50,18 +50,17 @@ class CheckpointContents:
         self._open_at = open_at
         self._files = {file.name: file for file in manifest.files}
         self._indexes: dict[str, CheckpointFileIndex] = {}
-        # Because many small arrays lie in one block.
-        self._last: tuple[FileExtent, memoryview] | None = None
+        # We keep the last block that was read, because many small arrays lie in one block.
+        self._last_block: tuple[FileExtent, memoryview] | None = None
 
     def tree(self, rank: int, part: SectionKind) -> SavedTree:
         """Return the description of a part, without reading an array."""
-        inline = self.manifest.inline
+        inline = self.manifest.inline  # only format 1 has the trees in its manifest
         if inline is not None:
             tree = inline.shared if part is SectionKind.SHARED else inline.own.get(str(rank))
         else:
-            tree = self._index(
-                shared_file(0) if part is SectionKind.SHARED else rank_file(rank)
-            ).tree
+            first_file = shared_file(0) if part is SectionKind.SHARED else rank_file(rank)
+            tree = self._index(first_file).tree
         if tree is None:
             raise StateError(
                 f"the checkpoint of step {self.manifest.step} has no {part} state of rank {rank}"
@@ -82,15 +81,15 @@ class CheckpointContents:
 
     def files(self, rank: int, part: SectionKind) -> list[FileEntry]:
         """Return the files that a part needs."""
+        is_format_1 = self.manifest.inline is not None
         if part is SectionKind.SHARED:
             names = [name for name in self._files if name.startswith("shared-")]
+        elif is_format_1 and not self.tree(rank, part).leaves:
+            names = []  # there, a rank without arrays needs no file
         else:
-            names = (
-                [rank_file(rank)]
-                if self.manifest.inline is None or self.tree(rank, part).leaves
-                else []
-            )
-        if self.manifest.inline is None:
+            names = [rank_file(rank)]
+        if not is_format_1:
+            # An index may name further files, such as that of the frozen arrays.
             names += [other for name in names for other in self._index(name).files]
         return [self._file(name) for name in dict.fromkeys(names)]
 
@@ -126,33 +125,37 @@ class CheckpointContents:
 
         It reads only the blocks that the range touches.
         """
-        return self._verified(extent, self.sums(extent.file))
+        return self._read_verified(extent, self.sums(extent.file))
 
-    def _verified(self, extent: FileExtent, sums: bytes) -> Iterator[memoryview]:
+    def _read_verified(self, extent: FileExtent, sums: bytes) -> Iterator[memoryview]:
+        """Yield the bytes of ``extent`` block by block, each after it has matched ``sums``."""
         file = self._file(extent.file)
-        at = extent.start
+        data_end = file.bytes - file.index_bytes
+        position = extent.start
         end = extent.start + extent.size
-        if not 0 <= at <= end <= file.bytes - file.index_bytes:
-            raise StateError(f"{file.name} has no bytes {at} to {end}")
-        last = self._last
-        if (
-            last is not None
-            and last[0].file == file.name
-            and last[0].start <= at < last[0].start + last[0].size
-        ):
-            yield (known := last[1][at - last[0].start : end - last[0].start])
-            at += len(known)
-        if at == end:
+        if not 0 <= position <= end <= data_end:
+            raise StateError(f"{file.name} has no bytes {position} to {end}")
+
+        last_block = self._last_block  # read it once, because another thread may replace it
+        if last_block is not None:
+            cached, cached_data = last_block
+            if cached.file == file.name and cached.start <= position < cached.start + cached.size:
+                head = cached_data[position - cached.start : end - cached.start]
+                yield head
+                position += len(head)
+        if position == end:
             return
-        first = at - at % BLOCK
-        stop = min(end + -end % BLOCK, file.bytes - file.index_bytes)
-        with self._open_at(file, first) as opened:
-            for start in range(first, stop, BLOCK):
-                data = memoryview(_read_exactly(opened, min(BLOCK, stop - start), file.name))
+
+        # A checksum covers a whole block, so widen the range to the limits of blocks.
+        blocks_start = position - position % BLOCK
+        blocks_end = min(end + -end % BLOCK, data_end)
+        with self._open_at(file, blocks_start) as opened:
+            for start in range(blocks_start, blocks_end, BLOCK):
+                data = memoryview(_read_exactly(opened, min(BLOCK, blocks_end - start), file.name))
                 if not matches_checksums(data, sums, start):
                     raise checksum_error(file.name)
-                self._last = FileExtent(file.name, start, len(data)), data
-                yield data[max(at - start, 0) : end - start]
+                self._last_block = FileExtent(file.name, start, len(data)), data
+                yield data[max(position - start, 0) : end - start]
 
     def _file(self, name: str) -> FileEntry:
         if name not in self._files:
@@ -162,7 +165,7 @@ class CheckpointContents:
     def _index(self, name: str) -> CheckpointFileIndex:
         if name not in self._indexes:
             file = self._file(name)
-            if self.manifest.inline is not None:
+            if self.manifest.inline is not None:  # format 1 stores no index
                 self._indexes[name] = self._index_by_reading(file)
             else:
                 with self._open_at(file, file.bytes - file.index_bytes) as opened:
@@ -182,16 +185,14 @@ class CheckpointContents:
                 sums += block_checksums(memoryview(data))
         if digest.hexdigest() != file.xxh3:
             raise checksum_error(file.name)
-        index = CheckpointFileIndex(bytes(sums), {})
-        found = read_extents(
-            lambda start, size: _join_chunks(
-                self._verified(FileExtent(file.name, start, size), index.sums)
-            ),
-            file.bytes,
-        )
-        return replace(
-            index, arrays={path: (start, end - start) for path, (start, end) in found.items()}
-        )
+        block_sums = bytes(sums)
+
+        def read(start: int, size: int) -> memoryview:
+            return _join_chunks(self._read_verified(FileExtent(file.name, start, size), block_sums))
+
+        extents = read_extents(read, file.bytes)
+        arrays = {path: (start, end - start) for path, (start, end) in extents.items()}
+        return CheckpointFileIndex(block_sums, arrays)
 
 
 def _read_exactly(file: RawIOBase | BinaryIO, size: int, name: str) -> bytes:

@@ -17,7 +17,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.compat import HAS_DIR_FD
 from keepstep.snapshot.checkpoints.consolidation import dotted_name
@@ -25,6 +25,9 @@ from keepstep.snapshot.checkpoints.local_reader import CheckpointWarning, Stored
 from keepstep.snapshot.checkpoints.lora import BASE, LoraAdapter
 from keepstep.snapshot.formats.layout import plan_layout
 from keepstep.state.tree import SAFETENSORS_TYPES, StateError, bytes_node, safetensors_type
+
+if TYPE_CHECKING:
+    import torch
 
 ArrayReader = Callable[[StoredArray], memoryview]
 # In the metadata of a safetensors file: JSON with all that is not an array.
@@ -58,11 +61,11 @@ def make_scratch_folder(target: Path) -> Iterator[Path]:
     """Yield a hidden, temporary folder on the file system of ``target``."""
     folder = target.with_name(f".{target.name}.{uuid.uuid4().hex[:8]}.part")
     folder.mkdir(mode=0o700, parents=True)
-    with _hold_new_folder(folder) if HAS_DIR_FD else nullcontext(folder) as held:
+    with _hold_new_folder(folder) if HAS_DIR_FD else nullcontext(folder) as safe_path:
         try:
-            yield held
+            yield safe_path
         finally:
-            shutil.rmtree(f"{held}/.", ignore_errors=True)
+            shutil.rmtree(f"{safe_path}/.", ignore_errors=True)
             with suppress(OSError):
                 folder.rmdir()
 
@@ -76,12 +79,13 @@ def _hold_new_folder(folder: Path) -> Iterator[Path]:
     handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         by_handle = Path(f"/proc/self/fd/{handle}")
-        held = by_handle if by_handle.exists() else folder
-        if os.listdir(handle) or os.fstat(handle).st_uid != _find_own_uid(held):
+        safe_path = by_handle if by_handle.exists() else folder
+        # The folder that we have just made is empty and ours.
+        if os.listdir(handle) or os.fstat(handle).st_uid != _find_own_uid(safe_path):
             raise PermissionError(
                 f"another user has replaced {folder}. Export into a folder of your own"
             )
-        yield held
+        yield safe_path
     finally:
         os.close(handle)
 
@@ -103,11 +107,11 @@ def export_tree(tree: Any, read: ArrayReader, target: Path, format: str) -> None
     with make_scratch_folder(target) as scratch:
         WRITERS[format](tree, read, scratch / "result")
         os.replace(scratch / "result", target)
-    adapter = next((name for name, _ in iter_named_values(tree) if name.startswith(BASE)), None)
-    if adapter:
+    peft_name = next((name for name, _ in iter_named_values(tree) if name.startswith(BASE)), None)
+    if peft_name:
         text = (
-            f"this is a PEFT model, with names such as {adapter}. from_pretrained cannot read it. "
-            "For LoRA, use the format peft"
+            f"this is a PEFT model, with names such as {peft_name}. "
+            "from_pretrained cannot read it. For LoRA, use the format peft"
         )
         warnings.warn(text, CheckpointWarning, stacklevel=1)
 
@@ -130,15 +134,15 @@ def map_arrays(tree: Any, make: Callable[[StoredArray], Any]) -> Any:
     return make(tree) if isinstance(tree, StoredArray) else tree
 
 
-def as_tensor(data: memoryview, dtype: str, shape: tuple[int, ...]) -> Any:
+def as_tensor(data: memoryview, dtype: str, shape: tuple[int, ...]) -> torch.Tensor:
     """Return a torch tensor that uses the memory of ``data``."""
     import torch
 
-    kind = getattr(torch, dtype)
+    torch_dtype = getattr(torch, dtype)
     return (
-        torch.frombuffer(data, dtype=kind).view(shape)
+        torch.frombuffer(data, dtype=torch_dtype).view(shape)
         if len(data)
-        else torch.empty(shape, dtype=kind)
+        else torch.empty(shape, dtype=torch_dtype)
     )
 
 
@@ -149,6 +153,7 @@ def _has_arrays(tree: Any) -> bool:
 
 
 def _type_code(array: StoredArray) -> str:
+    """Return the name of the array's dtype in safetensors. Raises StateError if it has none."""
     code = safetensors_type(array.spec)
     if code is None:
         raise StateError(
@@ -159,24 +164,24 @@ def _type_code(array: StoredArray) -> str:
 
 
 def _write_safetensors(tree: Any, read: ArrayReader, path: Path) -> None:
+    """Write the tree's arrays under dotted names, and its other values as metadata."""
     entries = list(iter_named_values(tree))
     if len(dict(entries)) < len(entries):
         raise StateError(
             "two values of this part would get the same dotted name. Read it with keepstep.load"
         )
-    arrays = [
-        (name, value)
-        for name, value in entries
-        if isinstance(value, StoredArray) and _type_code(value)
-    ]
+    arrays = [(name, value) for name, value in entries if isinstance(value, StoredArray)]
+    for _, array in arrays:
+        _type_code(array)  # fail before we write anything
     values = {name: value for name, value in entries if not isinstance(value, StoredArray)}
     if not arrays:
         raise StateError(
             "this part has no arrays, and safetensors holds nothing else. "
             "Read it with keepstep.load"
         )
-    # transformers looks for it.
-    metadata = {"format": "pt" if arrays[0][1].spec.kind == "torch" else "np"}
+    _, first_array = arrays[0]
+    # transformers looks for this key.
+    metadata = {"format": "pt" if first_array.spec.kind == "torch" else "np"}
     if values:
         metadata[VALUES] = json.dumps(values, default=bytes_node)
         warnings.warn(
@@ -189,38 +194,43 @@ def _write_safetensors(tree: Any, read: ArrayReader, path: Path) -> None:
     with path.open("wb") as file:
         file.write(layout.prefix)
         for index in sorted(range(len(arrays)), key=layout.offsets.__getitem__):
-            file.write(read(arrays[index][1]))
+            _, array = arrays[index]
+            file.write(read(array))
         file.flush()
         os.fsync(file.fileno())
 
 
 def _write_dcp(tree: Any, read: ArrayReader, path: Path) -> None:
+    """Write the tree as a torch.distributed.checkpoint, with one array in memory at a time.
+
+    torch plans with empty placeholders, and we read each array only when torch writes it.
+    """
     import torch
     import torch.distributed.checkpoint as dcp
 
-    arrays: dict[int, StoredArray] = {}
+    arrays_by_placeholder: dict[int, StoredArray] = {}
 
     def placeholder(array: StoredArray) -> Any:
         tensor = torch.empty(
             array.spec.shape, dtype=getattr(torch, _TORCH_TYPES[_type_code(array)]), device="meta"
         )
-        arrays[id(tensor)] = array
+        arrays_by_placeholder[id(tensor)] = array
         return tensor
 
-    class Planner(dcp.DefaultSavePlanner):  # type: ignore[misc]
+    class Planner(dcp.DefaultSavePlanner):
         def resolve_data(self, item: Any) -> Any:
-            array = arrays.get(id(self.state_dict[item.index.fqn]))
+            array = arrays_by_placeholder.get(id(self.state_dict[item.index.fqn]))
             if array is None:
                 return super().resolve_data(item)
             return as_tensor(read(array), _TORCH_TYPES[_type_code(array)], array.spec.shape)
 
     # With one file for all tensors, torch would hold them in memory until the end.
     writer = dcp.FileSystemWriter(path, single_file_per_rank=False, per_thread_copy_ahead=0)
-    # The latter for torch 2.6.
+    # In torch 2.6, only ``save_state_dict`` has the option ``no_dist``.
     save = dcp.save if "no_dist" in inspect.signature(dcp.save).parameters else dcp.save_state_dict
     try:
         with warnings.catch_warnings():
-            # "disabled": we want a single process.
+            # torch warns that it is "disabled", but we want a single process.
             warnings.filterwarnings("ignore", "torch.distributed is ")
             warnings.filterwarnings("ignore", "`save_state_dict` is deprecated")
             save(
@@ -230,7 +240,8 @@ def _write_dcp(tree: Any, read: ArrayReader, path: Path) -> None:
                 no_dist=True,
             )
     except dcp.CheckpointException as error:
-        raise error.failures[0][0] from None
+        cause, _ = error.failures[0]  # that of rank 0, with its traceback
+        raise cause from None
 
 
 def _write_peft(adapter: LoraAdapter, read: ArrayReader, path: Path) -> None:

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, NamedTuple
 
 import numpy as np
 import xxhash
@@ -56,8 +56,30 @@ class StoredArray:
     pieces: Sequence[tuple[ShardBox, StoredPiece]]
 
 
+class _FileLocation(NamedTuple):
+    """Where the bytes of a checkpoint's file are: in a file of its own, or inside a tar."""
+
+    path: Path
+    offset: int
+    size: int
+
+
+def _locate_files(path: Path) -> dict[str, _FileLocation]:
+    """Return the files in a folder or a tar by name."""
+    if path.is_dir():
+        return {
+            file.name: _FileLocation(file, 0, file.stat().st_size)
+            for file in path.iterdir()
+            if file.is_file()
+        }
+    with path.open("rb") as tar:
+        members = read_tar_members(tar)
+    return {name: _FileLocation(path, offset, size) for name, (offset, size) in members.items()}
+
+
 @contextmanager
 def _with_remedy() -> Iterator[None]:
+    """Add advice for the user to a StateError about damaged files."""
     try:
         yield
     except StateError as error:
@@ -71,35 +93,25 @@ class StoredFiles:
     """
 
     def __init__(self, path: Path) -> None:
-        if path.is_dir():
-            self._places = {
-                file.name: (file, 0, file.stat().st_size)
-                for file in path.iterdir()
-                if file.is_file()
-            }
-        else:
-            with path.open("rb") as file:
-                self._places = {
-                    name: (path, *place) for name, place in read_tar_members(file).items()
-                }
-        if MANIFEST not in self._places:
+        self._locations = _locate_files(path)
+        if MANIFEST not in self._locations:
             raise StateError(
                 f"it has no {MANIFEST}. Use a tar from `keepstep checkpoints download`, "
                 "or a folder whose name begins with step-"
             )
         with self._open(MANIFEST, 0) as opened:
-            self.manifest = parse_manifest(
-                opened.read(min(self._places[MANIFEST][2], LARGEST_MANIFEST))
-            )
+            size = min(self._locations[MANIFEST].size, LARGEST_MANIFEST)
+            self.manifest = parse_manifest(opened.read(size))
         self._contents = CheckpointContents(self.manifest, self._open_at)
         self._extents = cache(self._contents.extents)
         for entry in self.manifest.files:
-            if is_frozen(entry.name) and entry.name not in self._places:
+            if is_frozen(entry.name) and entry.name not in self._locations:
+                # In a job's storage, the checkpoints share these files in a folder beside theirs.
                 beside = path.resolve().parent / FROZEN / entry.name
                 if not beside.is_file():
                     raise missing_frozen_error(entry.name)
-                self._places[entry.name] = beside, 0, beside.stat().st_size
-            if entry.name not in self._places or self._places[entry.name][2] != entry.bytes:
+                self._locations[entry.name] = _FileLocation(beside, 0, beside.stat().st_size)
+            if entry.name not in self._locations or self._locations[entry.name].size != entry.bytes:
                 raise StateError(
                     f"{entry.name} is missing, or does not have {entry.bytes} bytes. "
                     "Download the checkpoint again"
@@ -107,12 +119,10 @@ class StoredFiles:
 
     @_with_remedy()
     def trees(self) -> tuple[Any, list[Any]]:
-        """Return (the tree that all ranks share, the own tree of each rank), with a StoredArray for
-        each array.
-        """
-        return self._tree(0, SectionKind.SHARED), [
-            self._tree(rank, SectionKind.OWN) for rank in range(self.manifest.world_size)
-        ]
+        """Return the replicated tree, and each rank's own tree. Their arrays are StoredArrays."""
+        replicated = self._load_tree(0, SectionKind.SHARED)
+        ranks = range(self.manifest.world_size)
+        return replicated, [self._load_tree(rank, SectionKind.OWN) for rank in ranks]
 
     def read(self, array: StoredArray) -> memoryview:
         """Return the bytes of the whole array, in C order. They belong to the caller."""
@@ -120,30 +130,35 @@ class StoredFiles:
         pieces = array.pieces
         if not spec.size:
             return memoryview(bytearray())
-        if len(pieces[0][0].shape) != len(spec.shape):
+        first_box, first_piece = pieces[0]
+        if len(first_box.shape) != len(spec.shape):  # the pieces are those of the flattened array
             spec = replace(spec, shape=(math.prod(spec.shape),))
-        if pieces[0][0] == whole_box(spec.shape):
-            return self._bytes(pieces[0][1])
-        width = spec.size // math.prod(spec.shape)
+        if first_box == whole_box(spec.shape):
+            return self._read_piece(first_piece)
+
+        itemsize = spec.size // math.prod(spec.shape)
         copies = plan_copies(whole_box(spec.shape), [box for box, _ in pieces])
-        if sum(self._extent(piece).size for piece in {piece for _, piece in pieces}) < spec.size:
+        distinct_pieces = {piece for _, piece in pieces}
+        if sum(self._extent(piece).size for piece in distinct_pieces) < spec.size:
             raise StateError(
                 f"the saved shards of {spec.path} have fewer bytes than its shape needs. "
                 "Use another checkpoint"
             )
-        # As bytes, because NumPy lacks types such as bfloat16.
-        out = np.empty((*spec.shape, width), np.uint8)
+        # Give each element a last axis of bytes, because NumPy lacks types such as bfloat16.
+        whole = np.empty((*spec.shape, itemsize), np.uint8)
         for copy in copies:
             box, piece = pieces[copy.piece]
-            target = out[copy.target]
-            # The usual shard needs no buffer.
+            target = whole[copy.target]
             if target.flags.c_contiguous and target.size == piece.spec.size:
-                self._bytes(piece, target.reshape(-1).data)
+                # The usual shard needs no buffer.
+                self._read_piece(piece, into=target.reshape(-1).data)
             else:
-                target[...] = np.frombuffer(self._bytes(piece), np.uint8).reshape(
-                    *box.shape, width
-                )[copy.source]
-        return out.reshape(-1).data
+                shard = np.frombuffer(self._read_piece(piece), np.uint8).reshape(
+                    *box.shape, itemsize
+                )
+                target[...] = shard[copy.source]
+                del shard  # free it before we read the next one
+        return whole.reshape(-1).data
 
     @_with_remedy()
     def digest(self, piece: StoredPiece) -> str:
@@ -153,7 +168,7 @@ class StoredFiles:
             digest.update(chunk)
         return digest.hexdigest()
 
-    def _tree(self, rank: int, part: SectionKind) -> Any:
+    def _load_tree(self, rank: int, part: SectionKind) -> Any:
         arrays = [
             StoredArray(spec, [(whole_box(spec.shape), StoredPiece(rank, part, spec))])
             for spec in self._contents.specs(rank, part)
@@ -164,20 +179,21 @@ class StoredFiles:
         return self._extents(piece.rank, piece.part)[piece.spec.path]
 
     @_with_remedy()
-    def _bytes(self, piece: StoredPiece, into: memoryview | None = None) -> memoryview:
+    def _read_piece(self, piece: StoredPiece, into: memoryview | None = None) -> memoryview:
+        """Return the verified bytes of a piece, in the buffer ``into`` if one is given."""
         extent = self._extent(piece)
-        at = 0
+        offset = 0
         data = np.empty(extent.size, np.uint8).data if into is None else into
         for chunk in self._contents.chunks(extent):
-            data[at : at + len(chunk)] = chunk
-            at += len(chunk)
+            data[offset : offset + len(chunk)] = chunk
+            offset += len(chunk)
         return data
 
     def _open_at(self, file: FileEntry, start: int) -> BinaryIO:
         return self._open(file.name, start)
 
     def _open(self, name: str, start: int) -> BinaryIO:
-        path, offset, _ = self._places[name]
+        path, offset, _ = self._locations[name]
         file = path.open("rb")
         file.seek(offset + start)
         return file

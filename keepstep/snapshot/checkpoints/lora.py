@@ -17,20 +17,23 @@ BASE = "base_model.model."  # each name in a PeftModel begins with it
 
 @dataclass(frozen=True)
 class LoraAdapter:
+    """What goes into the files of an exported adapter."""
+
     config: dict[str, Any]
     weights: dict[str, Any]
     left_out: list[str]  # the names outside the PeftModel
 
 
 def adapter_weight_name(name: str, adapter: str) -> str | None:
-    """Return the name that a weight has in the adapter's file, or None if it does not belong to the
-    adapter.
+    """Return the name that a weight has in the adapter's file, or None if it is not the adapter's.
+
+    In a model, such a name includes that of the adapter. The file leaves it out.
     """
-    own = re.escape(adapter)
+    escaped = re.escape(adapter)
     for pattern, replacement in (
-        (rf"(\.lora_magnitude_vector)\.{own}\.weight$", r"\1"),
-        (rf"(\.lora_\w+|\.trainable_tokens_delta)\.{own}(?=\.|$)", r"\1"),
-        (rf"\.modules_to_save\.{own}(?=\.)", ""),
+        (rf"(\.lora_magnitude_vector)\.{escaped}\.weight$", r"\1"),
+        (rf"(\.lora_\w+|\.trainable_tokens_delta)\.{escaped}(?=\.|$)", r"\1"),
+        (rf"\.modules_to_save\.{escaped}(?=\.)", ""),
     ):
         renamed = re.sub(pattern, replacement, name)
         if renamed != name:
@@ -48,25 +51,23 @@ def extract_lora_adapter(state: dict[str, Any], note: str | None) -> LoraAdapter
             "format: peft needs a part that was saved with one active LoRA adapter. "
             "Use another part or format"
         )
-    found = json.loads(note)
+    description = json.loads(note)
+    changing_suffixes: tuple[str, ...] = (".running_mean", ".running_var")
+    if description["config"]["bias"] != "none":
+        changing_suffixes += (".bias",)
     weights = {}
-    endings = (
-        ".running_mean",
-        ".running_var",
-        *(() if found["config"]["bias"] == "none" else (".bias",)),
-    )
-    for name, value in (
-        (key[key.index(BASE) :], value) for key, value in state.items() if BASE in key
-    ):
-        renamed = adapter_weight_name(name, found["adapter"])
+    left_out = []
+    for key, value in state.items():
+        if BASE not in key:
+            left_out.append(key)
+            continue
+        name = key[key.index(BASE) :]  # without the modules around the PeftModel
+        renamed = adapter_weight_name(name, description["adapter"])
         if renamed:
             weights[renamed] = value
-        elif (
-            name in found["others"] or name.endswith(endings)
-        ) and ".original_module." not in name:
+            continue
+        changes_in_training = name in description["others"] or name.endswith(changing_suffixes)
+        # PEFT keeps the untrained original beside each of its ``modules_to_save``.
+        if changes_in_training and ".original_module." not in name:
             weights[name] = value
-    return LoraAdapter(
-        found["config"] | {"inference_mode": True},
-        weights,
-        [key for key in state if BASE not in key],
-    )
+    return LoraAdapter(description["config"] | {"inference_mode": True}, weights, left_out)

@@ -49,7 +49,7 @@ _NAME = re.compile(r"step-(\d{12})\.a(\d{1,9})\.g(\d{1,9})")
 _FILE = re.compile(r"((shared|rank)-[0-9]{1,9}|frozen-[0-9a-f]{32})\.safetensors")
 _JOB_ID = re.compile(r"[\w.-]{0,64}", re.ASCII)
 _LARGEST_FILE = 1 << 46  # bytes
-_LATEST = 1 << 37  # Unix seconds, in the year 6325
+_LATEST_TIME = 1 << 37  # Unix seconds, in the year 6325
 
 
 class IncompatibleCheckpoint(StateError):
@@ -66,7 +66,7 @@ class FileEntry:
     name: str
     bytes: int
     xxh3: str
-    node: int = 0  # that wrote it
+    node: int = 0  # the index of the node that wrote it
     index_bytes: int = 0
     index_xxh3: str = ""
 
@@ -191,15 +191,15 @@ def merge_shares(
     """Combine the shares of all nodes into (the ranks of each node, all files).
 
     Raises StateError if a rank or a node is missing, or if nodes disagree."""
-    ordered = sorted(shares, key=lambda s: s.node_index)
+    ordered = sorted(shares, key=lambda share: share.node_index)
     ranks = sorted(rank for share in ordered for rank in share.ranks)
     if ranks != list(range(world_size)):
         raise StateError(
-            f"the nodes saved ranks {ranks if len(ranks) < 20 else _gaps(ranks)}, "
+            f"the nodes saved ranks {ranks if len(ranks) < 20 else _summarize_ranks(ranks)}, "
             f"but the group has {world_size} ranks"
         )
     for index, share in enumerate(ordered):
-        # Then some shared arrays may have had no writer.
+        # If the nodes divided the shared arrays differently, some may have had no writer.
         if (share.node_index, share.node_count) != (index, len(ordered)):
             raise StateError(
                 f"{len(ordered)} nodes saved a share, but one did so as node {share.node_index} "
@@ -214,7 +214,7 @@ def merge_shares(
     return [share.ranks for share in ordered], list(files.values())
 
 
-def _gaps(ranks: Sequence[int]) -> str:
+def _summarize_ranks(ranks: Sequence[int]) -> str:
     return f"{ranks[0]} to {ranks[-1]}, {len(ranks)} in all"
 
 
@@ -235,9 +235,11 @@ def strip_arrays(own: SavedTree) -> RankLocalState:
 
 
 def encode_manifest(manifest: CheckpointManifest) -> bytes:
+    """Return the bytes of the manifest's file: its JSON, inside an object with its checksum."""
     fields = {name: value for name, value in vars(manifest).items() if name != "inline"}
     body = _canonical_json(fields | {"files": [vars(file) for file in manifest.files]})
-    return b'{"xxh3":"' + xxhash.xxh3_64_hexdigest(body).encode() + b'","manifest":' + body + b"}\n"
+    checksum = xxhash.xxh3_64_hexdigest(body).encode()
+    return b'{"xxh3":"' + checksum + b'","manifest":' + body + b"}\n"
 
 
 def parse_manifest(data: bytes) -> CheckpointManifest:
@@ -300,36 +302,38 @@ def check_plausible(manifest: CheckpointManifest) -> None:
 def _is_plausible(manifest: CheckpointManifest) -> bool:
     """Whether KeepStep can have written it: our own file names, and numbers that fit the database.
 
-    May raise TypeError.
+    Its fields may have any type, so this may raise TypeError.
     """
-    names = {file.name for file in manifest.files}
-    of_files = (
-        number for file in manifest.files for number in (file.bytes, file.node, file.index_bytes)
-    )
-    numbers = (manifest.attempt, manifest.generation, manifest.step, *of_files)
+    files = manifest.files
+    names = {file.name for file in files}
+    numbers = [manifest.attempt, manifest.generation, manifest.step]
+    for file in files:
+        numbers += [file.bytes, file.node, file.index_bytes]
+    flags = (manifest.finite, manifest.ruined, manifest.elastic)
     return (
         manifest.format in (1, USUAL_FORMAT, FORMAT)
         and _JOB_ID.fullmatch(manifest.job_id) is not None
-        and max(manifest.attempt, manifest.generation) < 10**9
-        and sum(file.bytes for file in manifest.files) < 1 << 62
-        and len(names) == len(manifest.files)
-        and all(type(file.xxh3) is type(file.index_xxh3) is str for file in manifest.files)
+        and max(manifest.attempt, manifest.generation) < 10**9  # as in a folder's name
+        and sum(file.bytes for file in files) < 1 << 62  # the sum must fit the database too
+        and len(names) == len(files)
+        and all(type(file.xxh3) is str and type(file.index_xxh3) is str for file in files)
         and all(_FILE.fullmatch(name) for name in names)
-        and (manifest.inline is None or names.issuperset(manifest.inline.where.values()))
-        and (
-            manifest.inline is None
-            or all(type(tree.leaves) is list for tree in manifest.inline.own.values())
-        )
+        and (manifest.inline is None or _are_trees_plausible(manifest.inline, names))
         and all(type(number) is int and 0 <= number < _LARGEST_FILE for number in numbers)
-        and all(file.index_bytes <= min(file.bytes, LARGEST_MANIFEST) for file in manifest.files)
+        and all(file.index_bytes <= min(file.bytes, LARGEST_MANIFEST) for file in files)
         and type(manifest.world_size) is int
         and 0 < manifest.world_size <= MOST_RANKS
-        and 0 <= manifest.started_at <= _LATEST
-        and 0 <= manifest.committed_at <= _LATEST
-        and all(
-            isinstance(flag, bool) for flag in (manifest.finite, manifest.ruined, manifest.elastic)
-        )
+        and 0 <= manifest.started_at <= _LATEST_TIME
+        and 0 <= manifest.committed_at <= _LATEST_TIME
+        and all(isinstance(flag, bool) for flag in flags)
     )
+
+
+def _are_trees_plausible(inline: InlineTrees, file_names: set[str]) -> bool:
+    """Whether the trees of format 1 name only the manifest's files, and have lists of arrays."""
+    if not file_names.issuperset(inline.where.values()):
+        return False
+    return all(type(tree.leaves) is list for tree in inline.own.values())
 
 
 def _canonical_json(body: Any) -> bytes:

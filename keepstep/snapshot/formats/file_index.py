@@ -16,11 +16,11 @@ import xxhash
 
 from keepstep.snapshot.formats.blocks import BLOCK, checksums_size
 from keepstep.snapshot.formats.checkpoint_format import LARGEST_MANIFEST, FileEntry, SavedTree
-from keepstep.snapshot.formats.layout import ALIGN, plan_layout
+from keepstep.snapshot.formats.layout import ALIGN, LENGTH_BYTES, SafetensorsLayout, plan_layout
 from keepstep.state.tree import LeafSpec, StateError
 
 INDEX = "keepstep:index"  # its key in the safetensors file
-# Space for it in the header, whose size must not depend on the size of the index.
+# The space for its entry in the header, whose size must not depend on the size of the index.
 _ENTRY_BYTES = 2 * ALIGN
 
 
@@ -28,9 +28,9 @@ _ENTRY_BYTES = 2 * ALIGN
 class CheckpointFileIndex:
     """What one file of a checkpoint holds.
 
-    ``arrays``: (start, size) in bytes by path; tied arrays have the same.
-    ``tree``: of the whole part, in its first file.
-    ``files`` names other files with arrays of the same part.
+    ``sums`` are the checksums of its blocks. ``arrays`` has the (start, size) in bytes of each
+    array by path, and tied arrays have the same. Only the first file of a part has the ``tree`` of
+    the whole part. ``files`` names other files with arrays of the same part.
     """
 
     sums: bytes
@@ -66,28 +66,33 @@ def plan_file(
         spec.path: (start + _ENTRY_BYTES, spec.size)
         for spec, start in zip(specs, layout.offsets, strict=True)
     }
-    arrays |= {path: arrays[first] for path, first in tied.items() if first in arrays}
-    described = json.dumps(
+    arrays |= {path: arrays[original] for path, original in tied.items() if original in arrays}
+    description = json.dumps(
         {"arrays": arrays, "tree": tree and vars(tree), "files": list(files)}, separators=(",", ":")
     ).encode()
-    if len(described) > LARGEST_MANIFEST:
+    if len(description) > LARGEST_MANIFEST:
         raise StateError(
-            f"the description of the state has {len(described)} bytes, "
+            f"the description of the state has {len(description)} bytes, "
             f"the limit is {LARGEST_MANIFEST}. Save lists as arrays"
         )
-    text = zlib.compress(described, 1)
+    text = zlib.compress(description, level=1)
+    index_bytes = checksums_size(layout.size + _ENTRY_BYTES) + len(text)
+    specs_in_file_order = sorted(specs, key=lambda spec: arrays[spec.path])
+    return FilePlan(_add_index_entry(layout, index_bytes), specs_in_file_order, text)
+
+
+def _add_index_entry(layout: SafetensorsLayout, index_bytes: int) -> bytes:
+    """Return the layout's prefix with the index as a last array. It grows by ``_ENTRY_BYTES``."""
     start = layout.size - len(layout.prefix)
-    size = checksums_size(layout.size + _ENTRY_BYTES) + len(text)
-    entries = json.loads(layout.prefix[8:]) | {
-        INDEX: {"dtype": "U8", "shape": [size], "data_offsets": [start, start + size]}
+    entries = json.loads(layout.prefix[LENGTH_BYTES:])
+    entries[INDEX] = {
+        "dtype": "U8",
+        "shape": [index_bytes],
+        "data_offsets": [start, start + index_bytes],
     }
-    header_size = len(layout.prefix) + _ENTRY_BYTES - 8
+    header_size = len(layout.prefix) + _ENTRY_BYTES - LENGTH_BYTES
     header = json.dumps(entries, separators=(",", ":")).encode().ljust(header_size)
-    return FilePlan(
-        len(header).to_bytes(8, "little") + header,
-        sorted(specs, key=lambda spec: arrays[spec.path]),
-        text,
-    )
+    return len(header).to_bytes(LENGTH_BYTES, "little") + header
 
 
 def parse_index(file: FileEntry, data: bytes) -> CheckpointFileIndex:
@@ -97,20 +102,20 @@ def parse_index(file: FileEntry, data: bytes) -> CheckpointFileIndex:
     """
     if xxhash.xxh3_64_hexdigest(data) != file.index_xxh3:
         raise checksum_error(file.name)
-    end = file.bytes - file.index_bytes
+    data_end = file.bytes - file.index_bytes
     try:
-        body = json.loads(
-            zlib.decompressobj().decompress(data[checksums_size(end) :], LARGEST_MANIFEST)
-        )
+        sums_end = checksums_size(data_end)  # the compressed JSON follows the block checksums
+        body = json.loads(zlib.decompressobj().decompress(data[sums_end:], LARGEST_MANIFEST))
         arrays = {path: (start, size) for path, (start, size) in body["arrays"].items()}
         for start, size in arrays.values():
-            if not (type(start) is type(size) is int and 0 <= start <= start + size <= end):
+            are_integers = type(start) is int and type(size) is int
+            if not (are_integers and 0 <= start <= start + size <= data_end):
                 raise ValueError("an array is outside the file")
         tree = None
         if body["tree"] is not None:
             tree = SavedTree(body["tree"]["skeleton"], list(body["tree"]["leaves"]))
         return CheckpointFileIndex(
-            data[: checksums_size(end)], arrays, tree, [str(name) for name in body["files"]]
+            data[:sums_end], arrays, tree, [str(name) for name in body["files"]]
         )
     except (zlib.error, ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise StateError(
@@ -126,20 +131,23 @@ def checksum_error(name: str) -> StateError:
 class RunningChecksums:
     """The block checksums of bytes that arrive in pieces of any size."""
 
-    _done: bytearray = field(default_factory=bytearray)
+    _finished_sums: bytearray = field(default_factory=bytearray)
     _block: xxhash.xxh3_64 = field(default_factory=xxhash.xxh3_64)
-    _filled: int = 0
+    _bytes_in_block: int = 0
 
     def add(self, piece: bytes | memoryview) -> None:
-        left = memoryview(piece)
-        while left:
-            taken = left[: BLOCK - self._filled]
-            left = left[BLOCK - self._filled :]
+        """Hash the next bytes, and finish the checksum of each block that they fill."""
+        remaining = memoryview(piece)
+        while remaining:
+            room = BLOCK - self._bytes_in_block
+            taken = remaining[:room]
+            remaining = remaining[room:]
             self._block.update(taken)
-            self._filled = (self._filled + len(taken)) % BLOCK
-            if not self._filled:
-                self._done += self._block.digest()
+            self._bytes_in_block += len(taken)
+            if self._bytes_in_block == BLOCK:
+                self._finished_sums += self._block.digest()
                 self._block.reset()
+                self._bytes_in_block = 0
 
     def sums(self) -> bytes:
-        return bytes(self._done) + (self._block.digest() if self._filled else b"")
+        return bytes(self._finished_sums) + (self._block.digest() if self._bytes_in_block else b"")

@@ -17,6 +17,7 @@ from keepstep.state.tree import LeafSpec, StateError, safetensors_type
 ALIGN = 64
 LARGE = 64 * 1024  # bytes; larger arrays are copied one by one
 MAX_PREFIX = 100_000_000
+LENGTH_BYTES = 8  # a safetensors file begins with the length of its JSON header
 
 
 @dataclass(frozen=True)
@@ -41,28 +42,32 @@ def plan_layout(
     first. Large arrays are sorted by size. So frozen weights lie together, and share almost no
     block with the adapters that train beside them.
     """
-    order = sorted(
-        range(len(specs)), key=lambda i: (-_alignment(specs[i]), max(specs[i].size, LARGE - 1), i)
-    )
+
+    def sort_key(index: int) -> tuple[int, int, int]:
+        size = max(specs[index].size, LARGE - 1)  # small arrays tie, and so keep their order
+        return -_alignment(specs[index]), size, index
+
+    order = sorted(range(len(specs)), key=sort_key)
     entries: dict[str, Any] = {"__metadata__": metadata} if metadata else {}
     starts = [0] * len(specs)
-    at = 0
+    offset = 0
     for i in order:
         spec = specs[i]
-        known = safetensors_type(spec)
-        shape = list(spec.shape) if known else [spec.size]
+        dtype_code = safetensors_type(spec)
+        # Store a type that safetensors lacks as bytes.
+        shape = list(spec.shape) if dtype_code else [spec.size]
         entries[spec.path] = {
-            "dtype": known or "U8",
+            "dtype": dtype_code or "U8",
             "shape": shape,
-            "data_offsets": [at, at + spec.size],
+            "data_offsets": [offset, offset + spec.size],
         }
-        starts[i] = at
-        at += spec.size
-    text = json.dumps(entries, separators=(",", ":")).encode()
-    text += b" " * (-(8 + len(text)) % ALIGN)
-    prefix = len(text).to_bytes(8, "little") + text
+        starts[i] = offset
+        offset += spec.size
+    header = json.dumps(entries, separators=(",", ":")).encode()
+    header += b" " * (-(LENGTH_BYTES + len(header)) % ALIGN)  # so that the arrays start aligned
+    prefix = len(header).to_bytes(LENGTH_BYTES, "little") + header
     return SafetensorsLayout(
-        prefix, tuple(len(prefix) + start for start in starts), len(prefix) + at
+        prefix, tuple(len(prefix) + start for start in starts), len(prefix) + offset
     )
 
 
@@ -72,34 +77,39 @@ def read_extents(read: Callable[[int, int], memoryview], size: int) -> dict[str,
     ``read`` takes an offset and a size. Raises StateError.
     """
     try:
-        length = int.from_bytes(read(0, 8), "little")
-        if length > MAX_PREFIX:
-            raise ValueError(f"header of {length} bytes")
-        entries = json.loads(bytes(read(8, length)))
-        found = {}
+        header_size = int.from_bytes(read(0, LENGTH_BYTES), "little")
+        if header_size > MAX_PREFIX:
+            raise ValueError(f"header of {header_size} bytes")
+        entries = json.loads(bytes(read(LENGTH_BYTES, header_size)))
+        data_start = LENGTH_BYTES + header_size  # the header's offsets count from here
+        extents = {}
         for path, entry in entries.items():
             start, end = entry["data_offsets"]
-            if not (type(start) is type(end) is int and 0 <= start <= end <= size - 8 - length):
+            are_integers = type(start) is int and type(end) is int
+            if not (are_integers and 0 <= start <= end <= size - data_start):
                 raise ValueError(f"{path} is outside the file")
-            found[path] = (8 + length + start, 8 + length + end)
-        return found
+            extents[path] = (data_start + start, data_start + end)
+        return extents
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise StateError(f"not a safetensors file: {error}") from error
 
 
 def partition_by_size(sizes: Mapping[str, int], parts: int) -> dict[str, int]:
-    """Balance the paths over ``parts`` parts by bytes: largest first, each to the smallest part."""
+    """Assign each path to one of ``parts`` parts, so that they get about the same bytes.
+
+    The largest array comes first, and each goes to the part that has the least so far.
+    """
     loads = [(0, part) for part in range(parts)]
-    owner = {}
-    for path in sorted(sizes, key=lambda p: (-sizes[p], p)):
+    part_by_path = {}
+    for path in sorted(sizes, key=lambda name: (-sizes[name], name)):
         load, part = heapq.heappop(loads)
-        owner[path] = part
+        part_by_path[path] = part
         heapq.heappush(loads, (load + max(1, sizes[path]), part))
-    return owner
+    return part_by_path
 
 
 def specs_to_json(specs: Iterable[LeafSpec]) -> list[list[Any]]:
-    return [[s.path, s.kind, s.dtype, list(s.shape), s.size] for s in specs]
+    return [[spec.path, spec.kind, spec.dtype, list(spec.shape), spec.size] for spec in specs]
 
 
 def specs_from_json(rows: Sequence[Sequence[Any]]) -> list[LeafSpec]:
@@ -109,5 +119,6 @@ def specs_from_json(rows: Sequence[Sequence[Any]]) -> list[LeafSpec]:
 
 
 def _alignment(spec: LeafSpec) -> int:
-    width = spec.size // max(1, math.prod(spec.shape)) or 1
-    return width & -width  # the largest power of two that divides it
+    """Return the alignment in bytes that the array's elements need."""
+    itemsize = spec.size // max(1, math.prod(spec.shape)) or 1
+    return itemsize & -itemsize  # the largest power of two that divides it

@@ -50,8 +50,8 @@ PACKED_HEADER = _HEADER.size
 AT_STATE = 12
 AT_PINNED = 16
 _WORD = struct.Struct("<I")
-_CHECK = struct.Struct("<Q")
-_AT_CHECK = _HEADER.size - _CHECK.size
+_CHECKSUM = struct.Struct("<Q")
+_AT_CHECKSUM = _HEADER.size - _CHECKSUM.size
 
 
 class SectionKind(StrEnum):
@@ -124,14 +124,18 @@ class SlotHeader:
 
     def shared_sections(self) -> tuple[slice, slice]:
         """Return the positions of the shared part's arrays and description in the file."""
-        text = HEADER + self.shared_arrays + self.own_arrays
-        return slice(HEADER, HEADER + self.shared_arrays), slice(text, text + self.shared_text)
+        text_start = HEADER + self.shared_arrays + self.own_arrays
+        return slice(HEADER, HEADER + self.shared_arrays), slice(
+            text_start, text_start + self.shared_text
+        )
 
     def own_sections(self) -> tuple[slice, slice]:
+        """Return the positions of the own part's arrays and description in the file."""
         start = HEADER + self.shared_arrays
         return slice(start, start + self.own_arrays), slice(self.end - self.own_text, self.end)
 
     def sections(self, part: SectionKind) -> tuple[slice, slice]:
+        """Return the positions of a part's arrays and description in the file."""
         return self.shared_sections() if part is SectionKind.SHARED else self.own_sections()
 
     def checksum(self, part: SectionKind) -> int:
@@ -150,9 +154,9 @@ class SlotHeader:
             self.shared_xxh3,
             self.own_xxh3,
             self.large,
-            0,
+            0,  # the place of the checksum
         )
-        return packed[:_AT_CHECK] + _CHECK.pack(_header_checksum(packed))
+        return packed[:_AT_CHECKSUM] + _CHECKSUM.pack(_header_checksum(packed))
 
 
 NOTHING = SlotHeader(EMPTY, False, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
@@ -162,14 +166,15 @@ NOTHING = SlotHeader(EMPTY, False, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0)
 class SlotSection:
     """One part of a slot, parsed on first access.
 
-    Its properties raise StateError if the bytes are invalid.
+    ``image`` has its arrays as a safetensors file, and ``text`` is its description. The properties
+    raise StateError if the bytes are invalid.
     """
 
     name: str
     image: memoryview
     text: memoryview
-    # Starts of blocks.
-    _verified: set[int] = field(default_factory=set, init=False, repr=False, compare=False)
+    # The offsets of the blocks that ``is_range_valid`` has already checked.
+    _verified_blocks: set[int] = field(default_factory=set, init=False, repr=False, compare=False)
 
     @property
     def sums(self) -> memoryview:
@@ -185,18 +190,20 @@ class SlotSection:
     def is_range_valid(self, start: int, size: int) -> bool:
         """Verify the blocks that a range of the image touches, each only once.
 
-        Verify the description first.
+        The caller must have verified the description, which has their checksums.
         """
-        for at in range(start - start % BLOCK, min(start + size, len(self.image)), BLOCK):
-            if at in self._verified:
+        for block_start in range(start - start % BLOCK, min(start + size, len(self.image)), BLOCK):
+            if block_start in self._verified_blocks:
                 continue
-            if not matches_checksums(self.image[at : at + BLOCK], self.sums, at):
+            if not matches_checksums(
+                self.image[block_start : block_start + BLOCK], self.sums, block_start
+            ):
                 return False
-            self._verified.add(at)
+            self._verified_blocks.add(block_start)
         return True
 
     @cached_property
-    def _described(self) -> Any:
+    def _description(self) -> Any:
         try:
             return json.loads(bytes(self.text[len(self.sums) :]))
         except ValueError as error:
@@ -205,7 +212,7 @@ class SlotSection:
     @cached_property
     def tree(self) -> SavedTree:
         try:
-            described = self._described
+            described = self._description
             return SavedTree(
                 fill_skeleton(described["skeleton"], described["scalars"]), described["leaves"]
             )
@@ -221,11 +228,11 @@ class SlotSection:
 
     @cached_property
     def places(self) -> dict[str, tuple[int, int]]:
-        """(start, size) of each of these arrays in the image, in bytes."""
-        found = read_extents(lambda at, size: self.image[at : at + size], len(self.image))
-        stored = {path: (start, end - start) for path, (start, end) in found.items()}
+        """The (start, size) in bytes of each array in the image, by path, tied ones included."""
+        extents = read_extents(lambda at, size: self.image[at : at + size], len(self.image))
+        stored = {path: (start, end - start) for path, (start, end) in extents.items()}
         return stored | {
-            path: stored[first] for path, first in self.tied.items() if first in stored
+            path: stored[original] for path, original in self.tied.items() if original in stored
         }
 
     @property
@@ -234,7 +241,7 @@ class SlotSection:
 
         Only the earlier one is in the image.
         """
-        return dict(self._described.get("tied", {}))
+        return dict(self._description.get("tied", {}))
 
     @property
     def frozen(self) -> frozenset[str]:
@@ -242,7 +249,7 @@ class SlotSection:
 
         The own part lists those of both parts.
         """
-        return frozenset(self._described.get("frozen", ()))
+        return frozenset(self._description.get("frozen", ()))
 
 
 @dataclass(frozen=True)
@@ -308,14 +315,16 @@ def list_snapshots(
 ) -> list[StoredSnapshot]:
     """Return the complete snapshots of ``ranks``.
 
-    ``verify``: whether to check every byte, of all or of a given one.
+    ``verify`` says whether to check every byte of a snapshot. It may be a function of the header.
     """
     snapshots = []
     for rank, slot, path, header in iter_headers(shm, ranks):
         if header.state != COMPLETE:
             continue
+        # Always report a damaged header. That check reads nothing.
         verified = not header.valid or (verify(header) if callable(verify) else verify)
         shared_problem, own_problem = _verify_sections(path, header) if verified else (None, None)
+        # Both parts may have the same problem.
         problems = dict.fromkeys(problem for problem in (shared_problem, own_problem) if problem)
         snapshot = StoredSnapshot(
             rank,
@@ -375,8 +384,8 @@ def pinned_steps(shm: Path, ranks: Sequence[int]) -> dict[int, int | None]:
     steps: dict[int, int | None] = dict.fromkeys(ranks)
     for rank, _, _, header in iter_headers(shm, ranks):
         if header.complete and header.pinned:
-            known = steps[rank]
-            steps[rank] = header.step if known is None else min(known, header.step)
+            oldest = steps[rank]
+            steps[rank] = header.step if oldest is None else min(oldest, header.step)
     return steps
 
 
@@ -444,13 +453,16 @@ def _verify_sections(path: Path, header: SlotHeader) -> tuple[str | None, str | 
 
 def _header_checksum(packed: bytes) -> int:
     """Return the checksum of the header fields that only the writer sets."""
-    return xxhash.xxh3_64_intdigest(packed[:AT_STATE] + packed[AT_PINNED + _WORD.size : _AT_CHECK])
+    return xxhash.xxh3_64_intdigest(
+        packed[:AT_STATE] + packed[AT_PINNED + _WORD.size : _AT_CHECKSUM]
+    )
 
 
 @contextlib.contextmanager
 def map_slot(
     path: Path, header: SlotHeader, access: int = mmap.ACCESS_READ
 ) -> Iterator[memoryview]:
+    """Map the bytes that ``header`` says are in use. Raises StateError if the file is shorter."""
     with open(path, "rb") as file:
         size = os.fstat(file.fileno()).st_size
         if size < header.end:

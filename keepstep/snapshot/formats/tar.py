@@ -42,34 +42,36 @@ def read_tar_members(file: IO[bytes]) -> dict[str, tuple[int, int]]:
 
     Raises StateError, OSError.
     """
-    found: dict[str, tuple[int, int]] = {}
+    members: dict[str, tuple[int, int]] = {}
     try:
         for entry in _read_entries(file):
             name = entry.name.rpartition("/")[2]
             if not entry.isfile() or len(name) > LONGEST_NAME:
                 continue
-            if name == MANIFEST and name in found:
+            if name == MANIFEST and name in members:
                 raise StateError(
                     "this tar file holds several checkpoints. Unpack it, and use the folder of one"
                 )
-            found[name] = entry.offset_data, entry.size
+            members[name] = entry.offset_data, entry.size
     except (tarfile.TarError, ValueError, IndexError) as error:
         raise StateError(
             f"it is not a complete tar file ({error}). "
             "Download it again, or unpack it if it is compressed"
         ) from error
-    return found
+    return members
 
 
 def _read_entries(file: IO[bytes]) -> Iterator[tarfile.TarInfo]:
-    size = file.seek(0, os.SEEK_END)
+    """Yield the entries of an untrusted tar, with bounded memory. Raises tarfile.ReadError."""
+    file_size = file.seek(0, os.SEEK_END)
     file.seek(0)
     reader = _HeaderReader(file)
     with tarfile.open(fileobj=cast(IO[bytes], reader), mode="r:") as tar:
         for count, entry in enumerate(iter(tar.next, None), 1):
             if count > MOST_ENTRIES:
                 raise tarfile.ReadError(f"it has more than {MOST_ENTRIES} entries")
-            if not (0 <= entry.size <= size and entry.offset_data <= tar.offset <= size):
+            # ``tar.offset`` is where the next header starts.
+            if not (0 <= entry.size <= file_size and entry.offset_data <= tar.offset <= file_size):
                 raise tarfile.ReadError("unexpected end of data")
             yield entry
             reader.allowance = HEADER_BYTES

@@ -21,15 +21,15 @@ from keepstep.state.tree import StateError, StateUnavailable
 
 POPULATE_READ = 22  # for madvise, since Linux 5.14
 
-_open: weakref.WeakSet[MappedFile] = weakref.WeakSet()
+_open_files: weakref.WeakSet[MappedFile] = weakref.WeakSet()
 
 
 class MappedFile:
-    """An open slot file from which saved arrays are read. Raises OSError.
+    """An open slot file from which saved arrays are read. The constructor raises OSError.
 
-    ``places``: (start, size) in bytes by path. None: those of the own part, which the first read
-    looks up. The file must still have ``header`` after each read. It stays readable if it is
-    removed or renamed.
+    ``places`` has the (start, size) in bytes of each array, by path. With None, the first read
+    looks up those of the own part. The file must still have ``header`` after each read. It stays
+    readable if it is removed or renamed.
     """
 
     def __init__(
@@ -38,43 +38,51 @@ class MappedFile:
         self._places = places
         self._name = path.name
         self._header = header
-        self._file = os.open(path, os.O_RDONLY)
-        self.close = weakref.finalize(self, os.close, self._file)
-        _open.add(self)
+        self._fd = os.open(path, os.O_RDONLY)
+        self.close = weakref.finalize(self, os.close, self._fd)
+        _open_files.add(self)
 
     def mapped(self) -> mmap.mmap:
         """Map the file. The mapping ends with its last view. Raises OSError and ValueError."""
         # Private, and writable because torch warns otherwise.
-        return mmap.mmap(self._file, 0, access=mmap.ACCESS_COPY)
+        return mmap.mmap(self._fd, 0, access=mmap.ACCESS_COPY)
 
     def read(self, ranges: Sequence[ArrayRange]) -> Iterator[memoryview]:
+        """Yield the bytes of each range. Raises StateUnavailable, also after the last one."""
         try:
             memory = self.mapped()
             view = memoryview(memory)
             if self._places is None:
-                base = self._header.own_sections()[0].start
-                places = view_slot(self._header, view).own.places
-                self._places = {
-                    name: (base + start, size) for name, (start, size) in places.items()
-                }
+                self._places = self._locate_own_arrays(view)
         except (OSError, ValueError, StateError) as error:
             raise StateUnavailable(f"restore: cannot read {self._name}: {error}") from error
         for path, start, size in ranges:
-            first, length = self._places.get(path, (0, -1))
-            if start + size > length:
+            # No range fits into a missing array.
+            array_start, array_size = self._places.get(path, (0, -1))
+            if start + size > array_size:
                 raise StateUnavailable(
                     f"restore: {self._name} has no bytes {start} to {start + size} of {path}"
                 )
-            at = first + start
-            if at + size > len(view):
+            offset = array_start + start
+            if offset + size > len(view):
                 raise StateUnavailable(f"restore: {self._name} was truncated while it was read")
-            if size >= LARGE:
-                page_offset = at % mmap.PAGESIZE
+            if size >= LARGE:  # map all its pages at once, which saves page faults
+                page_offset = offset % mmap.PAGESIZE
                 with contextlib.suppress(OSError):
-                    memory.madvise(POPULATE_READ, at - page_offset, size + page_offset)
-            yield view[at : at + size]
+                    memory.madvise(POPULATE_READ, offset - page_offset, size + page_offset)
+            yield view[offset : offset + size]
+        self._check_not_overwritten()
+
+    def _locate_own_arrays(self, view: memoryview) -> dict[str, tuple[int, int]]:
+        """Return the (start, size) in the file of each array of the own part."""
+        image, _ = self._header.own_sections()
+        places = view_slot(self._header, view).own.places
+        return {path: (image.start + start, size) for path, (start, size) in places.items()}
+
+    def _check_not_overwritten(self) -> None:
         before = self._header
-        now = parse_header(os.pread(self._file, PACKED_HEADER, 0))
+        now = parse_header(os.pread(self._fd, PACKED_HEADER, 0))
+        # An agent may pin or unpin the slot at any time.
         if now is None or replace(now, pinned=before.pinned) != before:
             raise StateUnavailable(
                 f"restore: snapshot of rank {before.rank} at step {before.step} was overwritten "
@@ -87,7 +95,7 @@ def _close_all() -> None:
 
     A loader's workers may start during a restore.
     """
-    for file in list(_open):
+    for file in list(_open_files):
         file.close()
 
 

@@ -39,11 +39,10 @@ from keepstep.state.tree import StateError, StateUnavailable, unflatten_tree
 
 
 class OldRankTrees(LazyList):
-    """The own trees of the ``count`` ranks before a resize.
+    """The rank-local trees of the ``count`` ranks before a resize, read on demand.
 
-    Other nodes have those that are not ``here``. Raises OSError.
-
-    ``progress`` is called after each description. Its methods raise StateUnavailable.
+    ``here`` has the slots on this node by old rank, and other nodes have the rest. ``progress`` is
+    called after each tree. The constructor raises OSError, and the methods StateUnavailable.
     """
 
     def __init__(
@@ -54,54 +53,66 @@ class OldRankTrees(LazyList):
         progress: Callable[[], None],
     ) -> None:
         self._count = count
-        self._here = here
-        self._elsewhere = elsewhere
+        self._local_slots = here
+        self._remote_copies = elsewhere
         self._progress = progress
-        self._files = {old: MappedFile(path, None, header) for old, (path, header) in here.items()}
+        self._files = {
+            rank: MappedFile(path, None, header) for rank, (path, header) in here.items()
+        }
         self._trees: dict[int, Any] = {}
 
     def __len__(self) -> int:
         return self._count
 
-    def __getitem__(self, old: Any) -> Any:
-        return self.trees([range(self._count)[old]])[old]
+    def __getitem__(self, index: Any) -> Any:
+        old_rank = range(self._count)[index]  # it resolves a negative index, or raises IndexError
+        return self.trees([old_rank])[old_rank]
 
-    def holder(self, old: int) -> ArraySource:
-        return self._files.get(old) or RemoteArraySource(self._elsewhere, old)
+    def holder(self, old_rank: int) -> ArraySource:
+        """Return where the arrays of an old rank can be read."""
+        return self._files.get(old_rank) or RemoteArraySource(self._remote_copies, old_rank)
 
     def summaries(self) -> list[OldRankSummary]:
-        if len(self._here) == self._count:  # a job on one node has no relay
-            return [summarize_rank(old, tree)[0] for old, tree in enumerate(self)]
-        return [
-            OldRankSummary(*json.loads(bytes(text)))
-            for text in self._elsewhere.ask([(old, *SUMMARY) for old in range(self._count)])
-        ]
+        """Return the summary of each old rank."""
+        # A job on one node has all slots here, and no relay to ask.
+        if len(self._local_slots) == self._count:
+            summaries = []
+            for old_rank, tree in enumerate(self):
+                summary, _ = summarize_rank(old_rank, tree)
+                summaries.append(summary)
+            return summaries
+        requests = [(old_rank, *SUMMARY) for old_rank in range(self._count)]
+        answers = self._remote_copies.ask(requests)
+        return [OldRankSummary(*json.loads(bytes(answer))) for answer in answers]
 
     def trees(self, ranks: Sequence[int]) -> dict[int, Any]:
-        new = [old for old in ranks if old not in self._trees]
+        """Return the trees of these old ranks. It asks other nodes for theirs in one request."""
+        unread = [rank for rank in ranks if rank not in self._trees]
         try:
-            for old in new:
-                if old in self._here:
-                    self._add(old, self._describe_local(old))
-            others = [old for old in new if old not in self._here]
-            if others:
-                requests = [(old, *DESCRIPTION) for old in others]
-                for old, description in zip(others, self._elsewhere.ask(requests), strict=True):
-                    self._add(old, bytes(description))
+            for rank in unread:
+                if rank in self._local_slots:
+                    self._add_tree(rank, self._describe_local(rank))
+            remote = [rank for rank in unread if rank not in self._local_slots]
+            if remote:
+                requests = [(rank, *DESCRIPTION) for rank in remote]
+                for rank, description in zip(
+                    remote, self._remote_copies.ask(requests), strict=True
+                ):
+                    self._add_tree(rank, bytes(description))
         except StateUnavailable:
             raise
         except (StateError, OSError, ValueError) as error:
             raise StateUnavailable(
                 f"restore: cannot read the state of an old rank: {error}"
             ) from error
-        return {old: self._trees[old] for old in ranks}
+        return {rank: self._trees[rank] for rank in ranks}
 
-    def _describe_local(self, old: int) -> bytes:
-        _, header = self._here[old]
-        return describe_section(view_slot(header, memoryview(self._files[old].mapped())).own)
+    def _describe_local(self, old_rank: int) -> bytes:
+        _, header = self._local_slots[old_rank]
+        return describe_section(view_slot(header, memoryview(self._files[old_rank].mapped())).own)
 
-    def _add(self, old: int, description: bytes) -> None:
-        self._trees[old] = parse_description(description, self.holder(old))
+    def _add_tree(self, old_rank: int, description: bytes) -> None:
+        self._trees[old_rank] = parse_description(description, self.holder(old_rank))
         self._progress()
 
 
@@ -150,49 +161,51 @@ def open_copies(
 ) -> RestoredState:
     """Open a folder of copies that the agent has verified. Raises StateError and OSError.
 
-    ``saved_by``: the number of ranks that took them, if it may have others too. ``progress``: see
-    OldRankTrees.
+    If the folder may mix copies from different numbers of ranks, ``saved_by`` says which count.
+    For ``progress``, see OldRankTrees.
     """
     copies = list_copies(shm, folder, saved_by)
-    wholes = [(path, header) for path, header in copies.items() if header.complete]
-    if not wholes:
+    complete_copies = [(path, header) for path, header in copies.items() if header.complete]
+    if not complete_copies:
         raise StateError(f"{shm / folder} lacks the state that all ranks share")
-    shared = _read_section_tree(wholes, SectionKind.SHARED)
-    here = index_local_sections(copies)
-    _, first_header = wholes[0]
+    shared = _read_section_tree(complete_copies, SectionKind.SHARED)
+    local_slots = index_local_sections(copies)
+    _, first_header = complete_copies[0]
     step = first_header.step
     saved_by = first_header.world_size
     if saved_by == world_size:
-        if rank not in here:
+        if rank not in local_slots:
             raise StateError(f"{shm / folder} lacks the state of rank {rank}")
-        return RestoredState(step, shared, _read_section_tree([here[rank]], SectionKind.OWN))
-    old_ranks = OldRankTrees(saved_by, here, RemoteCopies(shm, folder), progress)
+        return RestoredState(step, shared, _read_section_tree([local_slots[rank]], SectionKind.OWN))
+    old_ranks = OldRankTrees(saved_by, local_slots, RemoteCopies(shm, folder), progress)
     return RestoredState(step, shared, own=None, ranks=old_ranks)
 
 
 def _read_section_tree(slots: Sequence[tuple[Path, SlotHeader]], part: SectionKind) -> Any:
     """Return the tree of a part whose arrays are divided among ``slots``."""
     opened = [_open_section(path, header, part) for path, header in slots]
-    first = opened[0][0]
-    files = {
-        name: (file, size) for section, file in opened for name, (_, size) in section.places.items()
-    }
+    first_section, _ = opened[0]  # each of them describes the whole tree
+    files: dict[str, tuple[MappedFile | None, int]] = {}  # with the array's size, by its path
+    for section, mapped_file in opened:
+        for array_path, (_, size) in section.places.items():
+            files[array_path] = mapped_file, size
     leaves = []
-    for spec in specs_from_json(first.tree.leaves):
+    for spec in specs_from_json(first_section.tree.leaves):
         file, size = files.get(spec.path, (None, 0))
         if file is None:
             raise StateError(f"the saved array {spec.path} is missing")
         if size != spec.size:
             raise StateError(f"the saved array {spec.path} has {size} bytes instead of {spec.size}")
         leaves.append(SavedArray(spec, file))
-    return unflatten_tree(first.tree.skeleton, leaves)
+    return unflatten_tree(first_section.tree.skeleton, leaves)
 
 
 def _open_section(
     path: Path, header: SlotHeader, part: SectionKind
 ) -> tuple[SlotSection, MappedFile]:
+    """Return one part of a slot, and the open file from which its arrays are read later."""
     with map_slot(path, header) as data:
         section = view_slot(header, data).part(part)
-    base = header.sections(part)[0].start
-    places = {name: (base + start, size) for name, (start, size) in section.places.items()}
+    image, _ = header.sections(part)
+    places = {name: (image.start + start, size) for name, (start, size) in section.places.items()}
     return section, MappedFile(path, places, header)

@@ -36,10 +36,15 @@ SHARED_FILE = "shared"  # in a staged checkpoint
 def list_copies(shm: Path, folder: str, world_size: int | None) -> dict[Path, SlotHeader]:
     """Return the finished files in a folder of copies or a staged checkpoint, or in links to it.
 
-    Raises OSError.
+    With ``world_size``, return only those that so many ranks saved. Raises OSError.
     """
-    held = NodeFiles(shm).held(folder)
-    paths = {path.name: path for place in (held, shm / folder) for path in sorted(place.glob("*"))}
+    links_folder = NodeFiles(shm).held(folder)
+    # A file in the folder itself wins over a link of the same name.
+    paths = {
+        path.name: path
+        for place in (links_folder, shm / folder)
+        for path in sorted(place.glob("*"))
+    }
     copies = {}
     for path in paths.values():
         header = read_header(path)
@@ -51,6 +56,7 @@ def list_copies(shm: Path, folder: str, world_size: int | None) -> dict[Path, Sl
 
 
 def index_local_sections(copies: dict[Path, SlotHeader]) -> dict[int, tuple[Path, SlotHeader]]:
+    """Return the copies that hold the own part of a rank, by that rank."""
     return {
         header.rank: (path, header) for path, header in copies.items() if path.name != SHARED_FILE
     }
@@ -68,6 +74,7 @@ def _digests(part: SlotSection) -> dict[str, int]:
 
 
 def describe_section(part: SlotSection) -> bytes:
+    """Return a part's tree as JSON, with checksums instead of the bytes of its arrays."""
     return json.dumps(
         [part.tree.skeleton, part.tree.leaves, _digests(part)], separators=(",", ":")
     ).encode()
@@ -128,6 +135,7 @@ class RemoteCopies:
 
 
 def _read_frames(stream: BinaryIO, count: int) -> Iterator[memoryview]:
+    """Yield the verified data of ``count`` frames, all in one buffer. Raises StateError."""
     buffer = memoryview(bytearray())
     for _ in range(count):
         head = stream.read(FRAME.size)

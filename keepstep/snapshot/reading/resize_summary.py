@@ -9,7 +9,6 @@ Computing the shards from a mesh instead would not fit JAX or uneven layouts.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import cache
 from typing import Any, NamedTuple
@@ -26,10 +25,10 @@ from keepstep.state.tree import SCALARS, StateUnavailable
 class OldRankSummary(NamedTuple):
     """What all new ranks learn about an old one. It is sent as JSON."""
 
-    form: int  # a checksum
+    form: int  # a checksum of all that must be equal for one rank to stand for another
     # A checksum of each value that may differ between ranks, such as a random generator.
     free: list[int]
-    # [offset, shape] of its pieces; once for all arrays that are sharded alike.
+    # The [offset, shape] of its pieces. Arrays that are sharded alike share one entry.
     boxes: list[list[list[int]]]
     has_lead: bool  # see ``RankLocalState.lead``
 
@@ -41,22 +40,23 @@ def summarize_rank(rank: int, tree: dict[str, Any]) -> tuple[OldRankSummary, dic
     """
     outline = _OutlineBuilder(rank)
     form = []
-    free = []
+    free_checksums = []
     stages = list_local_states(tree)
-    for generators, own in stages:
-        loose = {
-            name: part for name, part in own.parts.items() if name in generators or name in own.lead
+    for generator_names, own in stages:
+        # These parts may differ between ranks, so only their names belong to the form.
+        free_parts = {
+            name: part
+            for name, part in own.parts.items()
+            if name in generator_names or name in own.lead
         }
-        refused = [key for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]
-        other_parts = outline.of(own.parts | dict.fromkeys(loose))
-        form.append((list(loose), own.lead, list(own.random), refused, other_parts))
-        free += [
-            _checksum(_OutlineBuilder(rank).of(value))
-            for value in (*loose.values(), *own.random.values())
-        ]
-    boxes = [[list(offset), list(shape)] for *_, offset, shape in outline.boxes]
+        refused_keys = [key for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]
+        fixed_parts = outline.of(own.parts | dict.fromkeys(free_parts))
+        form.append((list(free_parts), own.lead, list(own.random), refused_keys, fixed_parts))
+        for value in (*free_parts.values(), *own.random.values()):
+            free_checksums.append(_checksum(_OutlineBuilder(rank).of(value)))
+    boxes = [[list(offset), list(shape)] for _, offset, shape in outline.boxes]
     has_lead = any(own.lead for _, own in stages)
-    return OldRankSummary(_checksum(form), free, boxes, has_lead), outline.pieces
+    return OldRankSummary(_checksum(form), free_checksums, boxes, has_lead), outline.pieces
 
 
 class _OutlineBuilder:
@@ -64,13 +64,16 @@ class _OutlineBuilder:
 
     def __init__(self, rank: int) -> None:
         self._rank = rank
-        self.boxes: dict[tuple[Any, ...], int] = {}
-        self.pieces: dict[SavedArray, int] = {}
+        self.boxes: dict[tuple[Any, ...], int] = {}  # the index of each (layout, offset, shape)
+        self.pieces: dict[SavedArray, int] = {}  # the index of each piece's box
 
     def of(self, node: Any) -> Any:
+        """Return plain values that are equal for two nodes if they differ only in their shards."""
         if is_sharded_node(node):
             layout = tuple(node[SHARDED]), tuple(node["placements"])
-            pieces = [self._piece(layout, offset, array) for offset, array in node["pieces"]]
+            pieces = [
+                self._outline_piece(layout, offset, array) for offset, array in node["pieces"]
+            ]
             return SHARDED, layout, pieces
         if isinstance(node, dict):
             return type(node).__name__, [(key, self.of(value)) for key, value in node.items()]
@@ -84,9 +87,10 @@ class _OutlineBuilder:
             return node.spec.kind, node.spec.dtype, node.shape, node.digest, owner
         return node
 
-    def _piece(
+    def _outline_piece(
         self, layout: tuple[Any, ...], offset: Sequence[int] | None, array: SavedArray
     ) -> Any:
+        """Number the box of a shard's piece, and return the piece with that number for its box."""
         if offset is not None:
             self.pieces[array] = self.boxes.setdefault(
                 (layout, tuple(offset), array.shape), len(self.boxes)
@@ -107,57 +111,68 @@ class OldRankSample:
 
     def __init__(self, summaries: Sequence[OldRankSummary], rank: int, world_size: int) -> None:
         self._summaries = summaries
-        self._near = rank * len(summaries) // world_size
-        base = rank % len(summaries)
-        forms: dict[int, list[int]] = defaultdict(list, {summaries[base].form: []})
-        for old, summary in enumerate(summaries):
-            forms[summary.form].append(old)
-        self._stands_for: dict[int, list[int]] = {}
-        chosen = [base, 0] if summaries[0].has_lead else [base]
-        for form, members in forms.items():
-            at = members.index(base) if form == summaries[base].form else rank % len(members)
-            first, *others = members[at:] + members[:at]
-            self._stands_for[first] = members
-            chosen.append(first)
-            for i, value in enumerate(summaries[first].free):
-                differing = (old for old in others if summaries[old].free[i] != value)
-                chosen.append(next(differing, first))
+        self._nearest_old_rank = rank * len(summaries) // world_size
+        base_rank = rank % len(summaries)  # the first that this rank reads
+        base_form = summaries[base_rank].form
+        ranks_by_form: dict[int, list[int]] = {base_form: []}
+        for old_rank, summary in enumerate(summaries):
+            ranks_by_form.setdefault(summary.form, []).append(old_rank)
+
+        chosen = [base_rank]
+        if summaries[0].has_lead:  # its buffers count for all ranks
+            chosen.append(0)
+        # One rank of each form stands for all of that form.
+        self._ranks_by_representative: dict[int, list[int]] = {}
+        for form, members in ranks_by_form.items():
+            start = members.index(base_rank) if form == base_form else rank % len(members)
+            representative, *others = members[start:] + members[:start]
+            self._ranks_by_representative[representative] = members
+            chosen.append(representative)
+            # For each value that may differ between ranks, add a rank in which it does.
+            for i, checksum in enumerate(summaries[representative].free):
+                differing = (other for other in others if summaries[other].free[i] != checksum)
+                chosen.append(next(differing, representative))
         self.ranks = list(dict.fromkeys(chosen))
 
     def complete(
         self, joined: Any, trees: dict[int, Any], holder: Callable[[int], ArraySource]
     ) -> None:
-        """Give the shards in ``joined`` the pieces of all old ranks.
+        """Give the shards in ``joined`` the pieces of the old ranks outside the sample too.
 
-        It was joined from ``trees``, those of ``ranks``. Raises StateUnavailable.
+        It was joined from ``trees``, those of ``ranks``. ``holder`` returns where an old rank's
+        arrays can be read. Raises StateUnavailable.
         """
 
         @cache
-        def places(first: int, index: int) -> ShardLocations:
-            return ShardLocations(
-                [(old, *self._summaries[old].boxes[index]) for old in self._stands_for[first]],
-                self._near,
-            )
+        def locate(representative: int, box_index: int) -> ShardLocations:
+            """Return where one box lies in each rank for which the representative stands."""
+            boxes = [
+                (old_rank, *self._summaries[old_rank].boxes[box_index])
+                for old_rank in self._ranks_by_representative[representative]
+            ]
+            return ShardLocations(boxes, self._nearest_old_rank)
 
-        known: dict[SavedArray, ShardLocations] = {}
-        for first in self._stands_for:
-            summary, pieces = summarize_rank(first, trees[first])
-            if summary != self._summaries[first]:
+        locations: dict[SavedArray, ShardLocations] = {}
+        for representative in self._ranks_by_representative:
+            summary, pieces = summarize_rank(representative, trees[representative])
+            if summary != self._summaries[representative]:
                 raise StateUnavailable(
-                    f"restore: the state of rank {first} does not match its summary"
+                    f"restore: the state of rank {representative} does not match its summary"
                 )
-            known |= {array: places(first, index) for array, index in pieces.items()}
-        _distribute_pieces(joined, known, holder)
+            for array, box_index in pieces.items():
+                locations[array] = locate(representative, box_index)
+        _distribute_pieces(joined, locations, holder)
 
 
 def _distribute_pieces(
-    node: Any, known: dict[SavedArray, ShardLocations], holder: Callable[[int], ArraySource]
+    node: Any, locations: dict[SavedArray, ShardLocations], holder: Callable[[int], ArraySource]
 ) -> None:
+    """Replace the pieces of each sharded node below ``node`` with those of all old ranks."""
     if is_sharded_node(node):
-        sources = [(array, known[array]) for _, array in node["pieces"] if array in known]
+        sources = [(array, locations[array]) for _, array in node["pieces"] if array in locations]
         if sources:
             node["pieces"] = DistributedPieces(sources, holder)
     elif isinstance(node, dict | list | tuple):
         children = node.values() if isinstance(node, dict) else node
         for child in children:
-            _distribute_pieces(child, known, holder)
+            _distribute_pieces(child, locations, holder)

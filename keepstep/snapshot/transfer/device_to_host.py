@@ -14,11 +14,14 @@ import threading
 import weakref
 from collections.abc import Iterable, Sequence
 from functools import cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.accelerators import vendors
 from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.snapshot.transfer.host_copy import ArrayCopier
+
+if TYPE_CHECKING:
+    import torch
 
 SectionCopies = Iterable[tuple[Sequence[Any], ArrayCopier]]  # (arrays, their copier)
 POLL_S = 0.002
@@ -29,29 +32,26 @@ NOT_LOCKED = (
 )
 
 
-def devices_of(arrays: Sequence[Any]) -> set[Any]:
+def devices_of(arrays: Sequence[Any]) -> set[torch.device]:
     """Return the accelerators that hold any of the arrays."""
-    kind = accelerator_type()
-    if kind is None:
+    accelerator = accelerator_type()
+    if accelerator is None:
         return set()
-    return {
-        device
-        for device in {array.device for array in arrays if not getattr(array, "is_cpu", True)}
-        if device.type == kind
-    }
+    # A NumPy array has no ``is_cpu``.
+    devices = {array.device for array in arrays if not getattr(array, "is_cpu", True)}
+    return {device for device in devices if device.type == accelerator}
 
 
 def has_pinned_tensor(arrays: Sequence[Any]) -> bool:
-    """Whether a tensor is in pinned host memory, which a copy from a device may still be
-    filling.
-    """
+    """Whether a tensor is in pinned host memory, which a device's copy may still be filling."""
     return any(array.is_pinned() for array in arrays if getattr(array, "is_cpu", False))
 
 
-def copy_to_host(parts: SectionCopies, devices: set[Any], is_locked: bool) -> list[Any]:
-    """Copy the tensors on ``devices``, and wait.
+def copy_to_host(parts: SectionCopies, devices: set[torch.device], is_locked: bool) -> list[Any]:
+    """Copy the tensors on ``devices`` into their slot, and wait.
 
-    Return the arrays of all parts, with targets instead of those.
+    Return the arrays of all parts, with its view of the slot in place of each copied tensor.
+    ``is_locked`` says that the slot is page-locked.
     """
     torch = sys.modules["torch"]
     for device in devices:
@@ -64,39 +64,40 @@ def copy_to_host(parts: SectionCopies, devices: set[Any], is_locked: bool) -> li
     return result
 
 
-def _queue_copies(parts: SectionCopies, devices: set[Any], is_locked: bool) -> list[Any]:
+def _queue_copies(parts: SectionCopies, devices: set[torch.device], is_locked: bool) -> list[Any]:
+    """Queue the copies of ``copy_to_host`` on the current streams, and return its result."""
     result: list[Any] = []
     for arrays, copier in parts:
-        first = len(result)
+        part_start = len(result)
         result += arrays
         for i, target in copier.missing(arrays).items():
             if getattr(arrays[i], "device", None) in devices:
                 # torch would apply a pending negation on the host, before the bytes arrive.
-                result[first + i] = target.copy_(
+                result[part_start + i] = target.copy_(
                     arrays[i].resolve_neg().resolve_conj(), non_blocking=is_locked
                 )
     return result
 
 
 class SideStreamCopy:
-    """A download that another thread queues on side streams, after all that the creating thread has
-    queued so far.
+    """A download that another thread queues on side streams.
 
-    ``holds`` has two timed events for each stream that had to wait for it.
+    It runs after all that the creating thread has queued so far. For each stream that had to wait
+    for it, ``holds`` has a timed event from before and after that wait.
     """
 
-    def __init__(self, devices: set[Any]) -> None:
+    def __init__(self, devices: set[torch.device]) -> None:
         self._torch = sys.modules["torch"]
-        self._ready = {
+        self._start_events = {
             device: self._torch.accelerator.current_stream(device).record_event()
             for device in devices
         }
-        self._done: dict[Any, Any] = {}
-        self.holds: dict[Any, tuple[Any, Any]] = {}
+        self._done_events: dict[torch.device, torch.Event] = {}
+        self.holds: dict[torch.Stream, tuple[torch.Event, torch.Event]] = {}
 
     def enter(self) -> None:
         """Move this thread to the side streams, for good."""
-        for device, ready in self._ready.items():
+        for device, ready in self._start_events.items():
             self._torch.accelerator.set_device_index(device.index)  # a new thread would start GPU 0
             self._torch.accelerator.set_stream(_side_stream(device))
             _side_stream(device).wait_event(ready)
@@ -106,61 +107,60 @@ class SideStreamCopy:
 
         It copies tensors on the host at once, so that no live tensor is returned.
         """
-        arrays = _queue_copies(parts, {*self._ready, self._torch.device("cpu")}, is_locked)
-        # What is still on a device is in the slot already. If the slot's copy is damaged, it is too
-        # late to repair it.
+        arrays = _queue_copies(parts, {*self._start_events, self._torch.device("cpu")}, is_locked)
+        # What is still on a device is frozen, and in the slot already. Replace it with a meta
+        # tensor: if the slot's copy is damaged, it is too late to repair it from the live one.
         return [
-            one if getattr(one, "is_cpu", True) else self._torch.empty(0, device="meta")
-            for one in arrays
+            array if getattr(array, "is_cpu", True) else self._torch.empty(0, device="meta")
+            for array in arrays
         ]
 
-    def fetch(self, *lists: Sequence[Any]) -> list[list[Any]]:
+    def fetch(self, *lists: Sequence[torch.Tensor]) -> list[list[torch.Tensor]]:
         """End the download with these small tensors.
 
         Return them on the host, where they are valid once it has arrived.
         """
         fetched = [[tensor.to("cpu", non_blocking=True) for tensor in tensors] for tensors in lists]
-        self._sources = lists  # otherwise another stream could reuse their memory
-        self._done = {device: _side_stream(device).record_event() for device in self._ready}
+        self._fetched_tensors = lists  # otherwise another stream could reuse their memory
+        self._done_events = {
+            device: _side_stream(device).record_event() for device in self._start_events
+        }
         return fetched
 
     def poll(self, abandoned: threading.Event) -> bool:
         """Wait without spinning. Return whether the download has arrived."""
-        while not all(event.query() for event in self._done.values()):
+        while not all(event.query() for event in self._done_events.values()):
             if abandoned.wait(POLL_S):
                 return False
         return True
 
     def wait(self) -> None:
-        for event in self._done.values():
+        for event in self._done_events.values():
             event.synchronize()
 
     def hold_current_stream(self) -> None:
         """Make the caller's streams wait for the download. The host goes on."""
-        for device, done in self._done.items():
+        for device, done in self._done_events.items():
             stream = self._torch.accelerator.current_stream(device)
             if stream not in self.holds:
                 begun = stream.record_event(self._torch.Event(device, enable_timing=True))
                 stream.wait_event(done)
-                self.holds[stream] = (
-                    begun,
-                    stream.record_event(self._torch.Event(device, enable_timing=True)),
-                )
+                ended = stream.record_event(self._torch.Event(device, enable_timing=True))
+                self.holds[stream] = begun, ended
 
 
 @cache
-def _side_stream(device: Any) -> Any:
+def _side_stream(device: torch.device) -> Any:
     return sys.modules["torch"].Stream(device)
 
 
 class PageLock:
-    """Page-locks a mapping if it can, and keeps it mapped and locked as long as this
-    object lives.
-    """
+    """Page-locks a mapping if it can, and keeps it mapped and locked while this object lives."""
 
-    def __init__(self, memory: mmap.mmap, device: Any) -> None:
+    def __init__(self, memory: mmap.mmap, device: torch.device) -> None:
         self.is_locked = False
         version = sys.modules["torch"].version
+        # ``torch.version`` has an attribute for the vendor that torch was built for.
         vendor = next((row for row in vendors.VENDORS if getattr(version, row.build, None)), None)
         if vendor is None:
             return
@@ -173,7 +173,7 @@ class PageLock:
             thread.start()
             thread.join()
 
-    def _lock(self, vendor: vendors.GpuVendor, memory: mmap.mmap, device: Any) -> None:
+    def _lock(self, vendor: vendors.GpuVendor, memory: mmap.mmap, device: torch.device) -> None:
         address = ctypes.addressof(ctypes.c_char.from_buffer(memory))
         try:
             with _using_device(device):  # a new thread would start GPU 0
@@ -182,11 +182,12 @@ class PageLock:
             _warn(str(error))
             return
         self.is_locked = True
-        weakref.finalize(self, _unlock, vendor, address, memory, device, os.getpid()).atexit = False
+        finalizer = weakref.finalize(self, _unlock, vendor, address, memory, device, os.getpid())
+        finalizer.atexit = False
         memory.madvise(mmap.MADV_DONTFORK)  # drivers differ in whether a fork inherits locked pages
 
 
-def _using_device(device: Any) -> Any:
+def _using_device(device: torch.device) -> Any:
     """Return a context in which ``device`` is the current one.
 
     Before torch 2.8, only the device's own module has that.
@@ -199,11 +200,16 @@ def _using_device(device: Any) -> Any:
 
 
 def _unlock(
-    vendor: vendors.GpuVendor, address: int, memory: mmap.mmap, device: Any, owner: int
+    vendor: vendors.GpuVendor,
+    address: int,
+    memory: mmap.mmap,
+    device: torch.device,
+    locking_pid: int,
 ) -> None:
+    """Undo a page lock. ``memory`` is passed so that it stays mapped until then."""
     # A fork must not call the driver, nor unmap addresses that it may have reused.
-    if os.getpid() != owner:
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(memory))
+    if os.getpid() != locking_pid:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(memory))  # leak it, so it is never unmapped
         return
     with contextlib.suppress(RuntimeError), _using_device(device):  # the GPU may be broken
         vendor.unlock_pages(address)
@@ -211,4 +217,5 @@ def _unlock(
 
 @cache
 def _warn(problem: str) -> None:
+    """Print the warning, once for each problem."""
     print(NOT_LOCKED.format(problem=problem), file=sys.stderr, flush=True)

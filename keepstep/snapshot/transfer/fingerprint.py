@@ -12,61 +12,62 @@ import sys
 from collections import defaultdict
 from collections.abc import Hashable, Mapping
 from functools import cache
-from typing import Any
+from itertools import islice
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    import torch
 
 WORDS = 1 << 21  # per chunk; its keys and its products take 16 MiB of the device each
 SEED = 0x4B53  # of the keys, so that ranks can compare their fingerprints
 
 
-def fingerprint_tensors(tensors: Mapping[int, Any]) -> dict[int, Hashable]:
-    """Return the fingerprints of those tensors that can have one.
+def fingerprint_tensors(tensors: Mapping[int, torch.Tensor]) -> dict[int, Hashable]:
+    """Return the fingerprints of those tensors that can have one, under the same indices.
 
     It runs on the current stream, and waits once for each device.
     """
     torch = sys.modules["torch"]
-    by_device: dict[Any, dict[int, Any]] = defaultdict(dict)
-    for key, tensor in tensors.items():
-        words = _words(tensor)
+    chunks_by_device: dict[Any, dict[int, Any]] = defaultdict(dict)
+    for index, tensor in tensors.items():
+        words = _view_as_words(tensor)
         if words is not None:
-            by_device[tensor.device][key] = words.split(WORDS)
-    found: dict[int, Hashable] = {}
-    for device, chunked in by_device.items():
+            chunks_by_device[tensor.device][index] = words.split(WORDS)
+    fingerprints: dict[int, Hashable] = {}
+    for device, chunks_by_index in chunks_by_device.items():
+        all_chunks = [chunk for chunks in chunks_by_index.values() for chunk in chunks]
         try:
-            keys = _keys(device)
-            sums = iter(
-                torch.stack(
-                    [
-                        (chunk * keys[: len(chunk)]).sum()
-                        for chunks in chunked.values()
-                        for chunk in chunks
-                    ]
-                ).tolist()
-            )
-        except torch.OutOfMemoryError:  # a download needs no memory on the device
+            keys = _position_keys(device)
+            sums = torch.stack(
+                [(chunk * keys[: len(chunk)]).sum() for chunk in all_chunks]
+            ).tolist()
+        except torch.OutOfMemoryError:  # then download them, which needs no memory on the device
             continue
-        found |= {
-            key: (tensors[key].stride(), *(next(sums) for _ in chunks))
-            for key, chunks in chunked.items()
-        }
-    return found
+        remaining_sums = iter(sums)
+        for index, chunks in chunks_by_index.items():
+            fingerprints[index] = (tensors[index].stride(), *islice(remaining_sums, len(chunks)))
+    return fingerprints
 
 
-def _words(tensor: Any) -> Any:
+def _view_as_words(tensor: torch.Tensor) -> torch.Tensor | None:
     """Return the tensor's memory as a vector of integers.
 
     Return None if it has gaps, or does not hold the values as they are.
     """
     torch = sys.modules["torch"]
-    # Such as channels_last.
-    dense = tensor.detach().permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
+    # Put the axes in the order of memory, so that a layout such as channels_last is contiguous.
+    axes = sorted(range(tensor.dim()), key=tensor.stride, reverse=True)
+    dense = tensor.detach().permute(axes)
     if not dense.is_contiguous() or dense.is_neg() or dense.is_conj():
         return None
     data = dense.view(-1).view(torch.uint8)
-    return data if len(data) % 4 or data.storage_offset() % 4 else data.view(torch.int32)
+    has_whole_words = len(data) % 4 == 0 and data.storage_offset() % 4 == 0
+    return data.view(torch.int32) if has_whole_words else data
 
 
 @cache
-def _keys(device: Any) -> Any:
+def _position_keys(device: torch.device) -> Any:
+    """Return a tensor with the random odd key of each position in a chunk."""
     import numpy as np
 
     # The script's generators stay untouched.

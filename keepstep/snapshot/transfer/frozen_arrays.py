@@ -22,33 +22,36 @@ class ArrayContent(NamedTuple):
 
 
 class FrozenArrayDetector:
-    """What a rank knows about its large arrays, by path.
+    """Learns from a rank's snapshots which of its large arrays are frozen.
 
-    ``paths`` are frozen; an earlier generation may have found some.
+    ``paths`` are the frozen ones, and may begin with those that an earlier generation has found.
+    ``changing`` are those that have changed at least once.
     """
 
     def __init__(self, paths: Iterable[str] = ()) -> None:
         self.paths = set(paths)
         self.changing: set[str] = set()
-        self._seen: dict[str, tuple[ArrayContent, Hashable]] = {}
-        self._proven: dict[str, tuple[ArrayContent, Hashable]] = {}
+        # Both have a (content, fingerprint) by path. Two snapshots in a row confirm such a pair.
+        self._last_observed: dict[str, tuple[ArrayContent, Hashable]] = {}
+        self._confirmed: dict[str, tuple[ArrayContent, Hashable]] = {}
 
     def observe(self, path: str, content: ArrayContent, fingerprint: Hashable = None) -> None:
-        """Note what a snapshot has found in an array, with its fingerprint on a device if it was
-        taken.
+        """Note what a snapshot has found in an array.
+
+        ``fingerprint`` is the one that was taken on its device, if any.
         """
-        before, earlier = self._seen.get(path, (None, None))
+        last_content, last_fingerprint = self._last_observed.get(path, (None, None))
         # Once is not enough: the script may write between fingerprint and download.
-        if (before, earlier) == (content, fingerprint):
-            self._proven[path] = content, fingerprint
-        self._seen[path] = content, fingerprint
-        if before == content:
+        if (last_content, last_fingerprint) == (content, fingerprint):
+            self._confirmed[path] = content, fingerprint
+        self._last_observed[path] = content, fingerprint
+        if last_content == content:
             self.paths.add(path)
-        elif before is not None and before.place == content.place:
+        elif last_content is not None and last_content.place == content.place:
             self.paths.discard(path)
             self.changing.add(path)
 
     def content_of(self, path: str, fingerprint: Hashable) -> ArrayContent | None:
         """Return the content of the array with this fingerprint, or None if it is not known."""
-        content, known = self._proven.get(path, (None, None))
-        return content if known == fingerprint else None
+        content, confirmed_fingerprint = self._confirmed.get(path, (None, None))
+        return content if confirmed_fingerprint == fingerprint else None

@@ -16,13 +16,17 @@ import mmap
 import sys
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.snapshot.formats.blocks import BLOCK, SUM, block_checksums
 from keepstep.snapshot.formats.layout import LARGE, SafetensorsLayout
 from keepstep.snapshot.transfer.fingerprint import fingerprint_tensors
 from keepstep.snapshot.transfer.frozen_arrays import ArrayContent, FrozenArrayDetector
 from keepstep.state.tree import LeafSpec, numpy_type
+
+if TYPE_CHECKING:
+    import numpy as np
+    import torch
 
 _LIBC = ctypes.cdll.msvcrt if hasattr(ctypes, "WinDLL") else ctypes.CDLL(None)
 _memcmp = ctypes.CFUNCTYPE(ctypes.c_int, ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t)(
@@ -42,6 +46,8 @@ class _SmallArrays:
 
 @dataclass(frozen=True)
 class _LargeArray:
+    """An array that is copied alone: its bytes in the image, its index, and its target view."""
+
     start: int
     end: int
     index: int
@@ -54,17 +60,18 @@ class _ImageChecksums:
 
     def __init__(self, image: memoryview) -> None:
         self._image = image
-        self._done = 0
+        self._hashed_bytes = 0
         self._sums = bytearray()
 
     def filled(self, end: int) -> None:
+        """Hash the whole blocks before byte ``end``, up to which the image is now filled."""
         end -= end % BLOCK
-        if end > self._done:
-            self._sums += block_checksums(self._image[self._done : end])
-            self._done = end
+        if end > self._hashed_bytes:
+            self._sums += block_checksums(self._image[self._hashed_bytes : end])
+            self._hashed_bytes = end
 
     def result(self) -> bytes:
-        return bytes(self._sums) + block_checksums(self._image[self._done :])
+        return bytes(self._sums) + block_checksums(self._image[self._hashed_bytes :])
 
 
 class ArrayCopier:
@@ -91,152 +98,161 @@ class ArrayCopier:
         self._view = memoryview(memory)[base : base + size]
         self._address = ctypes.addressof(ctypes.c_char.from_buffer(memory, base))
         self.targets: dict[int, Any] = {}
-        self._work = self._batches(base, specs, layout)
-        self._large = [batch for batch in self._work if isinstance(batch, _LargeArray)]
-        self._held: dict[int, ArrayContent] = {}  # what the last copy left in the image, by index
-        self._fingerprints: dict[int, Hashable] = {}  # from ``missing``, for the next copy
-        self._present: set[int] = set()  # likewise
+        self._batches = self._plan_batches(base, specs, layout)
+        self._large_arrays = [batch for batch in self._batches if isinstance(batch, _LargeArray)]
+        self._image_contents: dict[
+            int, ArrayContent
+        ] = {}  # what the last copy left in the image, by index
+        # ``missing`` sets these two for the next copy.
+        self._fingerprints: dict[int, Hashable] = {}
+        self._already_in_image: set[int] = set()
         self.written = 0
 
-    def _batches(
+    def _plan_batches(
         self, base: int, specs: Sequence[LeafSpec], layout: SafetensorsLayout
     ) -> list[_SmallArrays | _LargeArray]:
-        work: list[_SmallArrays | _LargeArray] = []
-        for i in sorted(
-            (i for i, s in enumerate(specs) if s.size), key=lambda i: layout.offsets[i]
-        ):
-            spec = specs[i]
-            start = layout.offsets[i]
+        """Fill ``targets``, and return the units of copying in the order of the image.
+
+        A unit is one large array, or up to a block of small neighbors.
+        """
+        batches: list[_SmallArrays | _LargeArray] = []
+        nonempty = (i for i, spec in enumerate(specs) if spec.size)
+        for index in sorted(nonempty, key=lambda i: layout.offsets[i]):
+            spec = specs[index]
+            start = layout.offsets[index]
             end = start + spec.size
-            view = self.targets[i] = (_torch_view if spec.kind == "torch" else _numpy_view)(
-                self._memory, spec, base + start
-            )
+            make_view = _torch_view if spec.kind == "torch" else _numpy_view
+            view = make_view(self._memory, spec, base + start)
+            self.targets[index] = view
             if spec.size >= LARGE:
-                work.append(_LargeArray(start, end, i, view, spec.path))
+                batches.append(_LargeArray(start, end, index, view, spec.path))
                 continue
-            group = work[-1] if work else None
+            group = batches[-1] if batches else None
             if not isinstance(group, _SmallArrays) or end - group.start > BLOCK:
                 group = _SmallArrays(start, end)
-                work.append(group)
+                batches.append(group)
             group.end = end
             indices, views = group.torch if spec.kind == "torch" else group.numpy
-            indices.append(i)
+            indices.append(index)
             views.append(view)
-        return work
+        return batches
 
     def missing(self, arrays: Sequence[Any]) -> dict[int, Any]:
         """Return ``targets`` without the tensors on accelerators that the image holds already.
 
-        Pass those to ``copy`` as they are. It reads frozen tensors on the current stream, and then
-        waits for it.
+        Pass those to ``copy`` as they are. This reads frozen tensors on the current stream, and
+        then waits for it.
         """
-        frozen = [
-            batch
-            for batch in self._large
-            if batch.path in self._frozen.paths and not getattr(arrays[batch.index], "is_cpu", True)
+        frozen_on_device = [
+            large
+            for large in self._large_arrays
+            if large.path in self._frozen.paths and not getattr(arrays[large.index], "is_cpu", True)
         ]
-        found = self._fingerprints = (
-            fingerprint_tensors({batch.index: arrays[batch.index] for batch in frozen})
-            if frozen
-            else {}
-        )
-        known = {
-            batch.index: self._frozen.content_of(batch.path, found[batch.index])
-            for batch in frozen
-            if batch.index in found
-        }
-        self._present = {
-            i
-            for i, content in known.items()
-            if content is not None and content == self._held.get(i)
-        }
-        return {i: view for i, view in self.targets.items() if i not in self._present}
+        tensors = {large.index: arrays[large.index] for large in frozen_on_device}
+        self._fingerprints = fingerprint_tensors(tensors) if tensors else {}
+        self._already_in_image = set()
+        for large in frozen_on_device:
+            if large.index in self._fingerprints:
+                content = self._frozen.content_of(large.path, self._fingerprints[large.index])
+                if content is not None and content == self._image_contents.get(large.index):
+                    self._already_in_image.add(large.index)
+        return {i: view for i, view in self.targets.items() if i not in self._already_in_image}
 
     def copy(self, arrays: Sequence[Any]) -> bytes:
         """Copy the arrays. Return the checksums of the image's blocks.
 
-        A tensor that is not ``missing`` may be a meta tensor. Then it raises OSError if the image's
-        copy is damaged.
+        A tensor that the image holds already may be a meta tensor. Then this raises OSError if the
+        image's copy is damaged.
         """
         torch = sys.modules.get("torch")
-        present = {i for i in self._present if not arrays[i].is_cpu}
-        prints = self._fingerprints
-        self._present = set()
+        skipped = {i for i in self._already_in_image if not arrays[i].is_cpu}
+        fingerprints = self._fingerprints
+        self._already_in_image = set()
         self._fingerprints = {}
         self.written = 0
         with torch.no_grad() if torch is not None else contextlib.nullcontext():
-            sums, held = self._copy(arrays, present)
-            damaged = {i for i in present if held[i] != self._held[i]}
+            sums, contents = self._fill_image(arrays, skipped)
+            # Hashing has shown whether the image still holds the skipped tensors.
+            damaged = {i for i in skipped if contents[i] != self._image_contents[i]}
             if damaged:
-                self._held = {}  # if the repair fails, the next copy downloads them
+                self._image_contents = {}  # if the repair fails, the next copy downloads them
                 if any(arrays[i].is_meta for i in damaged):
                     raise OSError("a frozen tensor has changed in shared memory")
-                sums, held = self._copy(
-                    [
-                        arrays[i] if i in damaged else self.targets.get(i)
-                        for i in range(len(arrays))
-                    ],
-                    present - damaged,
+                # Copy only these again. The others are in their targets by now.
+                repairs = [
+                    arrays[i] if i in damaged else self.targets.get(i) for i in range(len(arrays))
+                ]
+                sums, contents = self._fill_image(repairs, skipped - damaged)
+        self._image_contents = contents
+        for large in self._large_arrays:
+            if large.index in contents:
+                self._frozen.observe(
+                    large.path, contents[large.index], fingerprints.get(large.index)
                 )
-        self._held = held
-        for batch in self._large:
-            if batch.index in held:
-                self._frozen.observe(batch.path, held[batch.index], prints.get(batch.index))
         return sums
 
-    def _copy(
-        self, arrays: Sequence[Any], present: set[int]
+    def _fill_image(
+        self, arrays: Sequence[Any], skipped: set[int]
     ) -> tuple[bytes, dict[int, ArrayContent]]:
-        """Return the checksums, and the contents of the arrays that may be frozen."""
+        """Write the image, except for the large arrays at the indices ``skipped``, and hash it.
+
+        Return its checksums, and the contents of the arrays that may be frozen, by index.
+        """
         prefix = self._layout.prefix
         end = self._layout.size
         self._view[: len(prefix)] = prefix
         # Zero the padding, so that equal arrays give equal images.
         self._view[end:] = bytes(len(self._view) - end)
-        sums = _ImageChecksums(self._view)
-        for batch in self._work:
+        checksums = _ImageChecksums(self._view)
+        for batch in self._batches:
             if isinstance(batch, _SmallArrays):
                 _copy_small(batch, arrays)
                 self.written += batch.end - batch.start
-            elif batch.index not in present:
-                self._copy_large(batch, arrays[batch.index], sums)
-            sums.filled(batch.end)
-        done = sums.result()
-        return done, {
-            batch.index: self._content(batch, done)
-            for batch in self._large
+            elif batch.index not in skipped:
+                self._copy_large(batch, arrays[batch.index], checksums)
+            checksums.filled(batch.end)
+        sums = checksums.result()
+        return sums, {
+            batch.index: self._identify_content(batch, sums)
+            for batch in self._large_arrays
             if batch.path not in self._frozen.changing
         }
 
-    def _content(self, batch: _LargeArray, sums: bytes) -> ArrayContent:
-        """Take the checksums of the array's own blocks, and hash only its ends, which share blocks
-        with other arrays.
-        """
-        first = min(batch.start + -batch.start % BLOCK, batch.end)
-        last = max(batch.end - batch.end % BLOCK, first)
-        ends = block_checksums(self._view[batch.start : first]) + block_checksums(
-            self._view[last : batch.end]
-        )
-        return ArrayContent(
-            (batch.start, batch.end), sums[first // BLOCK * SUM : last // BLOCK * SUM] + ends
-        )
+    def _identify_content(self, large: _LargeArray, sums: bytes) -> ArrayContent:
+        """Return checksums that stand for the bytes of one array in the image.
 
-    def _copy_large(self, batch: _LargeArray, array: Any, sums: _ImageChecksums) -> None:
-        source = None if array is batch.view else plain_address(array)
-        if source is None and array is not batch.view:
-            _assign(batch.view, array)
-        compare = batch.path not in self._frozen.changing
-        for block in range(batch.start - batch.start % BLOCK, batch.end, BLOCK):
-            start = max(block, batch.start)
-            end = min(block + BLOCK, batch.end)
-            if source is None:
-                self.written += end - start
-            elif not compare or _memcmp(
-                self._address + start, source + start - batch.start, end - start
-            ):
-                ctypes.memmove(self._address + start, source + start - batch.start, end - start)
-                self.written += end - start
-            sums.filled(end)
+        Its whole blocks have theirs in ``sums``. We hash only its two ends, which share blocks with
+        other arrays.
+        """
+        blocks_start = min(large.start + -large.start % BLOCK, large.end)  # rounded up
+        blocks_end = max(large.end - large.end % BLOCK, blocks_start)  # rounded down
+        middle = sums[blocks_start // BLOCK * SUM : blocks_end // BLOCK * SUM]
+        head = block_checksums(self._view[large.start : blocks_start])
+        tail = block_checksums(self._view[blocks_end : large.end])
+        return ArrayContent((large.start, large.end), middle + head + tail)
+
+    def _copy_large(self, large: _LargeArray, array: Any, checksums: _ImageChecksums) -> None:
+        """Copy one array block by block, and hash each block while it is in the CPU's cache."""
+        source_address = None  # it stays None if the array is in the image before the loop
+        if array is not large.view:
+            source_address = plain_address(array)
+            if source_address is None:
+                _assign(large.view, array)
+        may_be_frozen = large.path not in self._frozen.changing
+        for block in range(large.start - large.start % BLOCK, large.end, BLOCK):
+            start = max(block, large.start)
+            end = min(block + BLOCK, large.end)
+            size = end - start
+            if source_address is None:
+                self.written += size
+            else:
+                target = self._address + start
+                source = source_address + start - large.start
+                is_unchanged = may_be_frozen and _memcmp(target, source, size) == 0
+                if not is_unchanged:
+                    ctypes.memmove(target, source, size)
+                    self.written += size
+            checksums.filled(end)
 
 
 def _copy_small(group: _SmallArrays, arrays: Sequence[Any]) -> None:
@@ -255,14 +271,12 @@ def _assign(view: Any, array: Any) -> None:
 
 
 def plain_address(array: Any) -> int | None:
-    """Return the address of the array's bytes if they are in host memory in storage order, else
-    None.
-    """
-    if hasattr(array, "data_ptr"):
-        plain = (
+    """Return the address of the array's bytes, or None unless they are contiguous on the host."""
+    if hasattr(array, "data_ptr"):  # a torch tensor
+        is_plain = (
             array.is_cpu and array.is_contiguous() and not array.is_conj() and not array.is_neg()
         )
-        return int(array.data_ptr()) if plain else None
+        return int(array.data_ptr()) if is_plain else None
     return int(array.__array_interface__["data"][0]) if array.flags.c_contiguous else None
 
 
@@ -276,7 +290,7 @@ def host_bytes(array: Any) -> Any:
     return (ctypes.c_char * array.nbytes).from_address(address) if address else None
 
 
-def _torch_view(memory: mmap.mmap, spec: LeafSpec, offset: int) -> Any:
+def _torch_view(memory: mmap.mmap, spec: LeafSpec, offset: int) -> torch.Tensor:
     import torch
 
     dtype = getattr(torch, spec.dtype)
@@ -285,7 +299,7 @@ def _torch_view(memory: mmap.mmap, spec: LeafSpec, offset: int) -> Any:
     ).view(spec.shape)
 
 
-def _numpy_view(memory: mmap.mmap, spec: LeafSpec, offset: int) -> Any:
+def _numpy_view(memory: mmap.mmap, spec: LeafSpec, offset: int) -> np.ndarray[Any, Any]:
     import numpy as np
 
     dtype = numpy_type(spec.dtype)

@@ -44,7 +44,8 @@ def count_fitting_slots(shm: Path, size: int, local_ranks: int) -> int:
     That includes existing ones. Raises OSError.
     """
     node_bytes = size * max(1, local_ranks)
-    reclaim_memory(shm, (SLOTS * node_bytes - _count_held(shm)) * MARGIN)
+    missing_bytes = SLOTS * node_bytes - _count_slot_bytes(shm)
+    reclaim_memory(shm, missing_bytes * MARGIN)
     slots = min(SLOTS, int(_capacity_bytes(shm) // node_bytes))
     if slots == 0 and _capacity_bytes(shm, evict=True) >= node_bytes:
         return 1  # without any slot, the job would fail
@@ -72,18 +73,20 @@ def check_parity_capacity(shm: Path, sizes: Mapping[int, int], parity: int) -> N
 
 
 def _capacity_bytes(shm: Path, evict: bool = False) -> float:
-    held = _count_held(shm)
-    return free_bytes(shm, evict) / MARGIN + held
+    """Return the bytes that the node's slots may take in all, including what they have now."""
+    slot_bytes = _count_slot_bytes(shm)
+    return free_bytes(shm, evict) / MARGIN + slot_bytes
 
 
-def _count_held(shm: Path) -> int:
-    held = 0
+def _count_slot_bytes(shm: Path) -> int:
+    """Return the bytes that the existing slots of all ranks take."""
+    total = 0
     for slot in shm.glob(NodeFiles(shm).snapshot("*", "*").name):
         with contextlib.suppress(FileNotFoundError):  # its rank has just dropped it
             status = slot.stat()
             # While its rank allocates it, only the blocks grow.
-            held += max(status.st_size, status.st_blocks * 512)
-    return held
+            total += max(status.st_size, status.st_blocks * 512)
+    return total
 
 
 def no_capacity_error(
@@ -93,19 +96,19 @@ def no_capacity_error(
 
     ``error``: why writing it failed.
     """
-    needed = size * max(1, local_ranks) * MARGIN / 2**20
+    needed_mib = size * max(1, local_ranks) * MARGIN / 2**20
     try:
-        there = f"{_capacity_bytes(shm, evict=True) * MARGIN / 2**20:,.0f} MiB are available"
+        availability = f"{_capacity_bytes(shm, evict=True) * MARGIN / 2**20:,.0f} MiB are available"
     except OSError as unreadable:
-        there = "its folder cannot be read"
+        availability = "its folder cannot be read"
         error = unreadable
     cause = f" ({error.strerror})" if error else ""
     return NoRoomForSnapshots(
         f"Cannot save the training state{cause}. "
-        f"One snapshot needs {needed:,.0f} MiB on this node, and {there}. "
-        f"Enlarge shared memory ({shm.parent}) and the memory limit to hold {SLOTS * needed:,.0f} "
-        f"MiB, or use larger nodes. Sharded state needs up to {2 * needed:,.0f} MiB more for "
-        "parity.\n"
+        f"One snapshot needs {needed_mib:,.0f} MiB on this node, and {availability}. "
+        f"Enlarge shared memory ({shm.parent}) and the memory limit to hold "
+        f"{SLOTS * needed_mib:,.0f} MiB, or use larger nodes. "
+        f"Sharded state needs up to {2 * needed_mib:,.0f} MiB more for parity.\n"
         f"Or, {UNPROTECTED}"
     )
 

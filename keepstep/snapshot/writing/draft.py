@@ -45,10 +45,10 @@ class SnapshotDraft:
         self.slot.begin(self.header)
 
     def parts(self, arrays: Sequence[Any]) -> list[tuple[Sequence[Any], ArrayCopier]]:
-        """Return (arrays, their copier) of both parts."""
-        count = len(self._plan.shared.specs)
-        (shared, own) = self.slot.copiers
-        return [(arrays[:count], shared), (arrays[count:], own)]
+        """Split ``arrays`` into the shared and the own part, and return each with its copier."""
+        shared_count = len(self._plan.shared.specs)
+        shared_copier, own_copier = self.slot.copiers
+        return [(arrays[:shared_count], shared_copier), (arrays[shared_count:], own_copier)]
 
     def fill(self, arrays: Sequence[Any]) -> None:
         self.written = self.slot.fill([part for part, _ in self.parts(arrays)], self._texts)

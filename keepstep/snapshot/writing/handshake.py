@@ -36,22 +36,24 @@ def open_connection(
     host: str, port: int, token: str, greeting: bytes, timeout_s: float
 ) -> socket.socket:
     """Connect to an agent's port, and do the caller's half of the handshake. Raises OSError."""
-    with contextlib.ExitStack() as unless_proved:
-        connection = unless_proved.enter_context(socket.create_connection((host, port), timeout_s))
+    with contextlib.ExitStack() as close_on_error:
+        connection = close_on_error.enter_context(socket.create_connection((host, port), timeout_s))
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if greeting == RANK_GREETING and len(token) == LEGACY_TOKEN_DIGITS:
+            # An agent of release 0.2 expects the token itself.
             connection.sendall(token.encode(), socket.MSG_NOSIGNAL)
-            unless_proved.pop_all()
+            close_on_error.pop_all()
             return connection
-        ours = secrets.token_bytes(NONCE)
-        connection.sendall(greeting + ours, socket.MSG_NOSIGNAL)
+        our_nonce = secrets.token_bytes(NONCE)
+        connection.sendall(greeting + our_nonce, socket.MSG_NOSIGNAL)
         with connection.makefile("rb") as stream:
             answer = stream.read(NONCE + PROOF)
         if len(answer) < NONCE + PROOF:
             raise ConnectionError("the other node closed the connection")
-        nonces = ours + answer[:NONCE]
-        if not hmac.compare_digest(answer[NONCE:], sign_nonces(token, LISTENER_ROLE, nonces)):
+        nonces = our_nonce + answer[:NONCE]
+        their_proof = answer[NONCE:]
+        if not hmac.compare_digest(their_proof, sign_nonces(token, LISTENER_ROLE, nonces)):
             raise ConnectionError(f"port {port} of {host} does not belong to this job")
         connection.sendall(sign_nonces(token, CALLER_ROLES[greeting], nonces), socket.MSG_NOSIGNAL)
-        unless_proved.pop_all()
+        close_on_error.pop_all()
         return connection

@@ -23,70 +23,76 @@ WINDOW = 64  # recent steps considered
 FEWEST_STALLS = 3  # to lengthen the interval; with fewer, one slow snapshot would decide
 FIRST_DECISION_STEP = 8
 STEPS_BETWEEN_DECISIONS = 64
+MAX_INTERVAL = 1 << 20  # steps
 
 
 class SnapshotInterval:
     """The snapshot interval ``every``, in steps.
 
-    It is fixed if given, and otherwise adapts to the observed times (in seconds).
+    It is fixed if given, and otherwise adapts to the observed times (in seconds). A *stall* is the
+    time that a snapshot pauses training. A *sketch* is a sample of the state for verification.
+    ``agreed`` says that rank 0 decides for all ranks.
     """
 
     def __init__(self, every: int | None, agreed: bool = True) -> None:
         self.every = every or 1
-        self._agreed = agreed
+        self._is_agreed = agreed
         self.auto = every is None
-        self._steps: deque[float] = deque(maxlen=WINDOW)
-        self._stalls: deque[float] = deque(maxlen=WINDOW // 4)
-        self._sketches: deque[float] = deque(maxlen=WINDOW // 4)
-        self._queued = 0  # steps since the last backlog
+        self._step_times: deque[float] = deque(maxlen=WINDOW)
+        self._stall_times: deque[float] = deque(maxlen=WINDOW // 4)
+        self._sketch_times: deque[float] = deque(maxlen=WINDOW // 4)
+        self._steps_since_backlog = 0
         self.backlog_s = 0.0  # per step
 
     def observe_step(self, seconds: float) -> None:
-        self._steps.append(seconds)
-        self._queued += 1
+        self._step_times.append(seconds)
+        self._steps_since_backlog += 1
 
     def observe_backlog(self, seconds: float) -> None:
-        """Add the time that a device still needed to the steps since the last call.
+        """Spread the time that a device still needed over the steps since the last call.
 
         The host only saw how long it took to queue them.
         """
-        queued = max(1, self._queued)  # one step may have two waits
+        queued = max(1, self._steps_since_backlog)  # one step may have two waits
         self.backlog_s = seconds / queued
-        for i in range(1, min(queued, len(self._steps)) + 1):
-            self._steps[-i] += self.backlog_s
-        self._queued = 0
+        for i in range(1, min(queued, len(self._step_times)) + 1):
+            self._step_times[-i] += self.backlog_s
+        self._steps_since_backlog = 0
 
     def observe_stall(self, seconds: float) -> None:
-        self._stalls.append(seconds)
+        self._stall_times.append(seconds)
 
     def observe_sketch(self, seconds: float) -> None:
-        self._sketches.append(seconds)
+        self._sketch_times.append(seconds)
 
     def due(self, step: int) -> bool:
         return step % self.every == 0
 
     def decide(self) -> int:
         """Return the smallest cheap enough interval; without observations, the current one."""
-        if not self.auto or not self._steps or not self._stalls:
+        if not self.auto or not self._step_times or not self._stall_times:
             return self.every
-        stall = median(self._stalls)
-        step = median(self._steps)
-        every = smallest_interval(stall, step * SHARE)
-        if every > 1 and step > 0:
-            # Each snapshot now needs two samples of its own.
-            stall += median(self._sketches or [0.0])
-            relaxed = min(smallest_interval(stall, step * LOW_SHARE), int(SHORT_GAP_S / step))
-            every = max(smallest_interval(stall, step * SHARE), relaxed)
-        if len(self._stalls) < FEWEST_STALLS:
+        stall_s = median(self._stall_times)
+        step_s = median(self._step_times)
+        every = smallest_interval(stall_s, step_s * SHARE)
+        if every > 1 and step_s > 0:
+            # Once steps are skipped, each snapshot needs two sketches of its own.
+            stall_s += median(self._sketch_times or [0.0])
+            # Aim for the lower share, as long as snapshots stay close together.
+            relaxed = min(smallest_interval(stall_s, step_s * LOW_SHARE), int(SHORT_GAP_S / step_s))
+            every = max(smallest_interval(stall_s, step_s * SHARE), relaxed)
+        if len(self._stall_times) < FEWEST_STALLS:
             every = min(every, self.every)
-        if self._agreed:
+        if self._is_agreed:
             return every
         return 1 << (every - 1).bit_length()  # rounded up to a power of two
 
 
 def smallest_interval(stall: float, allowed: float) -> int:
-    """Return the smallest N for which stall / N is at most ``allowed`` seconds, capped at 2**20."""
-    return max(1, min(1 << 20, math.ceil(stall / allowed))) if allowed > 0 else 1 << 20
+    """Return the smallest N for which stall / N is at most ``allowed`` seconds, up to a limit."""
+    if allowed > 0:
+        return max(1, min(MAX_INTERVAL, math.ceil(stall / allowed)))
+    return MAX_INTERVAL
 
 
 def is_decision_step(step: int) -> bool:

@@ -52,6 +52,7 @@ def reclaim_memory(shm: Path, wanted: float) -> int:
 
 
 def _await_free_bytes(shm: Path, wanted: float, holders: selectors.BaseSelector) -> None:
+    """Wait until enough bytes are free, all holders have answered, or our time to wait is spent."""
     begun = time.monotonic()
     _waits[:] = [(start, seconds) for start, seconds in _waits if start > begun - WINDOW_S]
     deadline = begun + WAIT_S - sum(seconds for _, seconds in _waits)

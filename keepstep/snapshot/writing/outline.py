@@ -13,6 +13,8 @@ from typing import Any
 
 from keepstep.state.tree import MAPPINGS, SHARDED, PackedArrays, are_scalars
 
+# It takes a value, and the lists to which it adds the value's arrays and scalars. It returns
+# whether the value has the expected structure.
 _LeafReader = Callable[[Any, list[Any], list[Any]], bool]
 
 
@@ -22,7 +24,7 @@ class TreeOutline:
     def __init__(self, skeleton: Any, arrays: Sequence[Any]) -> None:
         self._read = _build_reader(skeleton)
         self._types = list(map(type, arrays))
-        self._forms = list(_forms(arrays))
+        self._array_forms = list(_describe_arrays(arrays))
 
     def read(self, tree: Any) -> tuple[list[Any], list[Any]] | None:
         """Return the (arrays, scalars) of ``tree``, or None if its structure differs."""
@@ -32,12 +34,12 @@ class TreeOutline:
             self._read(tree, arrays, scalars)
             and list(map(type, arrays)) == self._types
             and are_scalars(scalars)
-            and all(map(eq, _forms(arrays), self._forms))
+            and all(map(eq, _describe_arrays(arrays), self._array_forms))
         )
         return (arrays, scalars) if fits else None
 
 
-def _forms(arrays: Sequence[Any]) -> Iterator[tuple[Any, Any, Any]]:
+def _describe_arrays(arrays: Sequence[Any]) -> Iterator[tuple[Any, Any, Any]]:
     return ((array.dtype, array.shape, getattr(array, "layout", None)) for array in arrays)
 
 
@@ -48,7 +50,7 @@ def _build_reader(node: Any) -> _LeafReader:
     """
     if isinstance(node, list):
         return _build_sequence_reader(list, node)
-    ((tag, body),) = node.items()
+    ((tag, body),) = node.items()  # ``state.tree`` defines the tags of a skeleton
     if tag == "a":
         return _read_array
     if tag == "v":
@@ -71,7 +73,10 @@ def _read_scalar(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
 
 
 def _build_shard_reader(node: dict[str, Any]) -> _LeafReader:
-    """A large model has thousands of these nodes, so compare each one at once."""
+    """Return the reader for a sharded array with this shape, these placements and offsets.
+
+    A large model has thousands of these nodes, so it compares each one directly.
+    """
     shape = node[SHARDED]
     placements = node["placements"]
     offsets = [offset for offset, _ in node["pieces"]]
@@ -79,55 +84,62 @@ def _build_shard_reader(node: dict[str, Any]) -> _LeafReader:
     def read(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
         if (
             type(value) is not dict
-            or len(value) != 3
+            or len(value) != 3  # the shape, the placements and the pieces
             or value.get(SHARDED) != shape
             or value["placements"] != placements
         ):
             return False
-        found = []
+        value_offsets = []
         for offset, piece in value["pieces"]:
-            found.append(offset)
+            value_offsets.append(offset)
             arrays.append(piece)
-        return found == offsets
+        return value_offsets == offsets
 
     return read
 
 
-def _build_sequence_reader(kind: Any, nodes: Sequence[Any]) -> _LeafReader:
+def _build_sequence_reader(cls: Any, nodes: Sequence[Any]) -> _LeafReader:
+    """Return the reader for a list or a tuple whose items have the skeletons ``nodes``."""
     count = len(nodes)
-    below = _combine_readers([_build_reader(node) for node in nodes])
+    read_items = _combine_readers([_build_reader(node) for node in nodes])
 
     def read(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
-        return type(value) is kind and len(value) == count and below(value, arrays, scalars)
+        return type(value) is cls and len(value) == count and read_items(value, arrays, scalars)
 
     return read
 
 
-def _build_mapping_reader(kind: Any, items: Sequence[tuple[Any, Any]]) -> _LeafReader:
+def _build_mapping_reader(cls: Any, items: Sequence[tuple[Any, Any]]) -> _LeafReader:
+    """Return the reader for a mapping with these (key, skeleton) items, in this order.
+
+    It also takes a ``PackedArrays`` that stands for such a mapping.
+    """
     keys = [key for key, _ in items]
-    types = list(map(type, keys))
-    numbered = int in types  # True equals 1, but is not allowed as a key
-    below = _combine_readers([_build_reader(node) for _, node in items])
-    known: list[Any] = []  # the form of the last ``PackedArrays`` that fitted
+    key_types = list(map(type, keys))
+    has_int_keys = int in key_types  # True equals 1, but is not allowed as a key
+    read_values = _combine_readers([_build_reader(node) for _, node in items])
+    last_packed_form: list[Any] = []  # that of the last ``PackedArrays`` that fitted, if any
 
     def read_packed(value: PackedArrays, arrays: list[Any]) -> bool:
-        if known != [value.form]:
+        # Check each form only once: unpacked, it must fit and give the same arrays in the same
+        # order.
+        if last_packed_form != [value.form]:
             unpacked: list[Any] = []
             if not read(value.unpack(), unpacked, []):
                 return False
             if list(map(id, unpacked)) != list(map(id, value.arrays)):
                 return False
-            known[:] = [value.form]
+            last_packed_form[:] = [value.form]
         arrays.extend(value.arrays)
         return True
 
     def read(value: Any, arrays: list[Any], scalars: list[Any]) -> bool:
-        if type(value) is not kind:
+        if type(value) is not cls:
             return type(value) is PackedArrays and read_packed(value, arrays)
-        found: list[Any] = list(value)
-        if found != keys or (numbered and list(map(type, found)) != types):
+        value_keys: list[Any] = list(value)
+        if value_keys != keys or (has_int_keys and list(map(type, value_keys)) != key_types):
             return False
-        return below(value.values(), arrays, scalars)
+        return read_values(value.values(), arrays, scalars)
 
     return read
 

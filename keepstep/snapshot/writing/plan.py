@@ -43,11 +43,13 @@ class SectionPlan:
         if leaves is None:
             return None
         arrays, _ = leaves
-        if any(_identity(arrays[i]) != _identity(arrays[first]) for i, first in self.tied.items()):
-            return None
+        for index, original in self.tied.items():
+            if _memory_key(arrays[index]) != _memory_key(arrays[original]):  # no longer tied
+                return None
         return leaves
 
     def describe(self, scalars: Sequence[Any]) -> bytes:
+        """Return the JSON of the description: ``text``, completed with this step's scalars."""
         return f'{self.text},"scalars":{encode_scalars(scalars)}}}'.encode()
 
 
@@ -83,55 +85,69 @@ class SlotPlan:
         own_text = self.own.describe(own_scalars).removesuffix(b"}")
         return shared_text, own_text + _encode_frozen_suffix(maybe_frozen)
 
-    def settle(self, own: bytes) -> bytes:
-        """Return the own description with the arrays that the copy has found frozen.
+    def settle(self, own_text: bytes) -> bytes:
+        """Return the own description with the arrays that the copy has really found frozen.
 
-        Its length stays.
+        Spaces pad it to its old length, because the header already has that.
         """
-        found = [
+        frozen_paths = [
             path
             for part in (self.shared, self.own)
             for path in part.large
             if path in part.frozen.paths
         ]
-        return (own[: own.rindex(_FROZEN)] + _encode_frozen_suffix(found)).ljust(len(own))
+        return (own_text[: own_text.rindex(_FROZEN)] + _encode_frozen_suffix(frozen_paths)).ljust(
+            len(own_text)
+        )
 
 
 def plan_section(
     tree: Any, root: str, part: int, parts: int, frozen: FrozenArrayDetector
 ) -> tuple[SectionPlan, tuple[list[Any], list[Any]]]:
-    """Lay out a tree of which this rank writes one of ``parts`` parts.
+    """Lay out a tree whose arrays are divided among ``parts`` ranks. This one has index ``part``.
 
-    Return the layout, and its (arrays, scalars).
+    Return the plan, and the tree's (arrays, scalars). The paths of its arrays begin with ``root``.
     """
     scalars: list[Any] = []
     skeleton, leaves = flatten_tree(tree, root, scalars)
     specs = [describe_leaf(path, leaf) for path, leaf in leaves]
     arrays = [leaf for _, leaf in leaves]
     tied = _find_tied_arrays(specs, arrays)
-    owner = partition_by_size({s.path: s.size for i, s in enumerate(specs) if i not in tied}, parts)
-    indices = tuple(i for i, s in enumerate(specs) if owner.get(s.path) == part)
-    chosen = tuple(specs[i] for i in indices)
+    untied_sizes = {spec.path: spec.size for i, spec in enumerate(specs) if i not in tied}
+    part_by_path = partition_by_size(untied_sizes, parts)
+    our_indices = tuple(i for i, spec in enumerate(specs) if part_by_path.get(spec.path) == part)
+    our_specs = tuple(specs[i] for i in our_indices)
+
+    # The JSON object stays open, because each snapshot appends its scalars.
+    tied_paths = {specs[i].path: specs[original].path for i, original in tied.items()}
     text = f'{{"skeleton":{json.dumps(skeleton)},"leaves":{json.dumps(specs_to_json(specs))}'
-    text += f',"tied":{json.dumps({specs[i].path: specs[first].path for i, first in tied.items()})}'
-    large = tuple(s.path for s in chosen if s.size >= LARGE)
-    outline = TreeOutline(skeleton, arrays)
-    plan = SectionPlan(outline, indices, chosen, plan_layout(chosen), text, tied, large, frozen)
+    text += f',"tied":{json.dumps(tied_paths)}'
+    plan = SectionPlan(
+        outline=TreeOutline(skeleton, arrays),
+        indices=our_indices,
+        specs=our_specs,
+        layout=plan_layout(our_specs),
+        text=text,
+        tied=tied,
+        large=tuple(spec.path for spec in our_specs if spec.size >= LARGE),
+        frozen=frozen,
+    )
     return plan, (arrays, scalars)
 
 
 def _find_tied_arrays(specs: Sequence[LeafSpec], arrays: Sequence[Any]) -> dict[int, int]:
-    firsts: dict[Hashable, int] = {}
+    """Map the index of each array that is the same tensor as an earlier one to that one's index."""
+    first_index_by_memory: dict[Hashable, int] = {}
     tied = {}
     for i, spec in enumerate(specs):
         if spec.size and spec.kind != "scalar":
-            first = firsts.setdefault(_identity(arrays[i]), i)
+            first = first_index_by_memory.setdefault(_memory_key(arrays[i]), i)
             if first != i:
                 tied[i] = first
     return tied
 
 
-def _identity(array: Any) -> Hashable:
+def _memory_key(array: Any) -> Hashable:
     """Return a key that two live arrays share only if they are the same view of the same memory."""
     if hasattr(array, "data_ptr"):
         return (
@@ -152,6 +168,6 @@ def _encode_frozen_suffix(frozen: list[str]) -> bytes:
 
 def empty_replicated_section() -> tuple[bytes, bytes]:
     """Return the arrays and the description of an empty shared part."""
-    part, (_, scalars) = plan_section({}, "shared", 0, 1, FrozenArrayDetector())
+    part, (_, scalars) = plan_section({}, "shared", part=0, parts=1, frozen=FrozenArrayDetector())
     image = part.layout.prefix + bytes(-part.layout.size % ALIGN)
     return image, block_checksums(memoryview(image)) + part.describe(scalars)

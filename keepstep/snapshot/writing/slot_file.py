@@ -8,7 +8,7 @@ import struct
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import xxhash
 
@@ -28,6 +28,9 @@ from keepstep.snapshot.transfer.device_to_host import PageLock
 from keepstep.snapshot.transfer.host_copy import ArrayCopier
 from keepstep.snapshot.writing.plan import SlotPlan
 from keepstep.system.free_memory import MARGIN, free_bytes
+
+if TYPE_CHECKING:
+    import torch
 
 SPARE = 64 * 1024  # bytes; space for a growing description
 _WORD = struct.Struct("<I")
@@ -53,6 +56,7 @@ class SlotFile:
 
     @property
     def is_removed(self) -> bool:
+        """Whether something else, such as a cleaner of /dev/shm, has deleted the slot's file."""
         return self.exists and not os.access(self._name, os.F_OK)
 
     def recreate(self) -> None:
@@ -60,9 +64,9 @@ class SlotFile:
 
         Give it up if it was never mapped, or if memory is too small for both. Raises OSError.
         """
-        old = self.memory
+        old_memory = self.memory
         size = self.capacity
-        if old is None or free_bytes(self.path.parent) < size * MARGIN:
+        if old_memory is None or free_bytes(self.path.parent) < size * MARGIN:
             self.drop()
             return
         try:
@@ -71,8 +75,8 @@ class SlotFile:
             self.drop()
             return
         assert self.memory is not None
-        self.memory[HEADER:size] = memoryview(old)[HEADER:]
-        self.memory[:HEADER] = old[:HEADER]  # last, because it makes the slot complete
+        self.memory[HEADER:size] = memoryview(old_memory)[HEADER:]
+        self.memory[:HEADER] = old_memory[:HEADER]  # last, because it makes the slot complete
 
     def refresh(self) -> None:
         """Update the header, because an agent may have changed it."""
@@ -83,41 +87,41 @@ class SlotFile:
         elif self.exists:
             self.header = read_header(self.path) or NOTHING
 
-    def reserve(self, size: int, plan: SlotPlan, devices: set[Any]) -> bool:
+    def reserve(self, size: int, plan: SlotPlan, devices: set[torch.device]) -> bool:
         """Map at least ``size`` bytes with the layout ``plan``, for copies from ``devices``.
 
         Return True if that took or locked memory. Raises OSError if there is none.
         """
-        cold = False
+        took_memory = False
         if self.memory is None or self.capacity < size:
-            cold = self._map(size)
+            took_memory = self._map(size)
         assert self.memory is not None
         if devices and self._page_lock is None:
             self._page_lock = PageLock(self.memory, next(iter(devices)))
-            cold = True
+            took_memory = True
         if self._plan is not plan:
             _WORD.pack_into(self.memory, AT_STATE, WRITING)
-            shared, own = plan.sizes
+            shared_size, own_size = plan.sizes
             self._copiers = (
                 ArrayCopier(
                     self.memory,
                     HEADER,
-                    shared,
+                    shared_size,
                     plan.shared.specs,
                     plan.shared.layout,
                     plan.shared.frozen,
                 ),
                 ArrayCopier(
                     self.memory,
-                    HEADER + shared,
-                    own,
+                    HEADER + shared_size,
+                    own_size,
                     plan.own.specs,
                     plan.own.layout,
                     plan.own.frozen,
                 ),
             )
             self._plan = plan
-        return cold
+        return took_memory
 
     def drop(self) -> None:
         self.path.unlink(missing_ok=True)
@@ -129,22 +133,23 @@ class SlotFile:
         self.header = NOTHING
 
     def _map(self, size: int) -> bool:
-        # Releases the old mapping.
+        """Map the file, after growing it to hold ``size`` bytes. Return whether it had to grow."""
+        # Drop all that refers to the old mapping, so that it is released.
         self._page_lock = None
         self._plan = None
         self._copiers = None
         self.memory = None
         fd = open_owned_file(self.path, os.O_RDWR | os.O_CREAT)
         try:
-            before = os.fstat(fd).st_size
-            self.capacity = max(before, padded_size(size))
-            if self.capacity > before:
+            old_size = os.fstat(fd).st_size
+            self.capacity = max(old_size, padded_size(size))
+            if self.capacity > old_size:
                 os.posix_fallocate(fd, 0, self.capacity)
             populate = getattr(mmap, "MAP_POPULATE", 0)  # saves page faults
             self.memory = mmap.mmap(fd, self.capacity, mmap.MAP_SHARED | populate)
         finally:
             os.close(fd)
-        return self.capacity > before
+        return self.capacity > old_size
 
     @property
     def copiers(self) -> tuple[ArrayCopier, ArrayCopier]:
@@ -163,26 +168,33 @@ class SlotFile:
         _put_header(self.memory, self.header)
 
     def fill(self, arrays: Sequence[Sequence[Any]], texts: tuple[bytes, bytes]) -> int:
-        """Copy and hash the arrays of both parts.
+        """Copy and hash both parts. Each argument has the shared part first, then the own one.
 
         Return the number of bytes that had to be written.
         """
-        memory = self.memory
         header = self.header
         plan = self._plan
         assert plan is not None
-        assert memory is not None
-        blocks = [copier.copy(part) for copier, part in zip(self.copiers, arrays, strict=True)]
-        sums = []
-        places = header.shared_sections()[1], header.own_sections()[1]
-        settled_texts = texts[0], plan.settle(texts[1])
-        for block_sums, text, place in zip(blocks, settled_texts, places, strict=True):
-            memory[place] = block_sums + text
-            sums.append(xxhash.xxh3_64_intdigest(memory[place]))
-        self.header = replace(header, shared_xxh3=sums[0], own_xxh3=sums[1])
+        shared_sums, own_sums = (
+            copier.copy(part) for copier, part in zip(self.copiers, arrays, strict=True)
+        )
+        shared_text, own_text = texts
+        own_text = plan.settle(own_text)
+        _, shared_place = header.shared_sections()
+        _, own_place = header.own_sections()
+        shared_xxh3 = self._write_description(shared_place, shared_sums + shared_text)
+        own_xxh3 = self._write_description(own_place, own_sums + own_text)
+        self.header = replace(header, shared_xxh3=shared_xxh3, own_xxh3=own_xxh3)
         return sum(copier.written for copier in self.copiers) + header.shared_text + header.own_text
 
+    def _write_description(self, place: slice, description: bytes) -> int:
+        """Write a part's description, and return the checksum of what the slot then holds."""
+        assert self.memory is not None
+        self.memory[place] = description
+        return xxhash.xxh3_64_intdigest(self.memory[place])
+
     def complete(self, pinned: bool) -> None:
+        """Write the final header, and only then mark the slot as COMPLETE."""
         assert self.memory is not None
         _put_header(self.memory, replace(self.header, pinned=pinned))
         _WORD.pack_into(self.memory, AT_STATE, COMPLETE)
@@ -201,7 +213,8 @@ class SlotFile:
 
 def padded_size(size: int) -> int:
     """Return ``size`` plus space for a growing description, rounded up to whole pages, in bytes."""
-    return -(-(size + SPARE) // mmap.PAGESIZE) * mmap.PAGESIZE
+    pages = (size + SPARE + mmap.PAGESIZE - 1) // mmap.PAGESIZE
+    return pages * mmap.PAGESIZE
 
 
 def _put_header(memory: mmap.mmap, header: SlotHeader) -> None:

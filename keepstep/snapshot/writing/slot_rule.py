@@ -16,7 +16,7 @@ from keepstep.snapshot.formats.slots import NOTHING, SlotHeader
 
 
 def pending_step(headers: Sequence[SlotHeader], verdict: RoundVerdict) -> int | None:
-    """Return the rank's step for the current round.
+    """Return the rank's step for the current round: its oldest that a round may still make safe.
 
     Later ones do not count, or checkpoints would fill all slots during a long round.
     """
@@ -25,9 +25,9 @@ def pending_step(headers: Sequence[SlotHeader], verdict: RoundVerdict) -> int | 
 
 
 def is_behind(verdict: RoundVerdict, step: int, every: int) -> bool:
-    """Whether a snapshot was due since the safe step.
+    """Whether a snapshot was due since the safe step, with one due ``every`` so many steps.
 
-    All ranks find the same, whatever each one has skipped, so they meet again.
+    All ranks get the same answer, whatever each one has skipped, so they meet again.
     """
     return step // every > verdict.safe // every
 
@@ -38,7 +38,9 @@ def wants_snapshot(headers: Sequence[SlotHeader], verdict: RoundVerdict, step: i
     Until the rank holds a safe step, its second slot is free to serve a restart.
     """
     holds_older = any(header.complete and header.step < verdict.first_pending for header in headers)
-    return step >= verdict.next and (pending_step(headers, verdict) is None or not holds_older)
+    if step < verdict.next:
+        return False
+    return pending_step(headers, verdict) is None or not holds_older
 
 
 def choose_slot(
@@ -46,25 +48,31 @@ def choose_slot(
 ) -> int | None:
     """Return the index of the slot for a snapshot, or None.
 
-    A slot that does not exist has the header NOTHING, and ``limit`` may exist.
+    A slot that does not exist has the header NOTHING. At most ``limit`` slots may exist.
 
     ``urgent``: as a last resort, give up the safe step if all ranks have a newer one.
     """
+    candidates = list_free_slots(headers, verdict)
     missing = [i for i, header in enumerate(headers) if header is NOTHING]
-    new = missing if len(headers) - len(missing) < limit else []
-    last_resort = list_free_slots(headers, replace(verdict, safe=verdict.agreed)) if urgent else []
-    candidates = [*list_free_slots(headers, verdict), *new, *last_resort]
+    existing_count = len(headers) - len(missing)
+    if existing_count < limit:
+        candidates += missing
+    if urgent:
+        candidates += list_free_slots(headers, replace(verdict, safe=verdict.agreed))
     return candidates[0] if candidates else None
 
 
 def list_free_slots(headers: Sequence[SlotHeader], verdict: RoundVerdict) -> list[int]:
     """Return the indexes of the existing slots that may be overwritten, best first."""
-    older = [
+    older_steps = [
         header.step for header in headers if header.complete and header.step < verdict.first_pending
     ]
-    # Before the first round, ranks may share the oldest.
-    safe = verdict.safe if verdict.safe in older else min(older, default=None)
-    kept = safe, pending_step(headers, verdict)
-    held = [header.complete and (header.pinned or header.step in kept) for header in headers]
-    free = [i for i, header in enumerate(headers) if header is not NOTHING and not held[i]]
+    # Without the safe step, as before the first round, keep the oldest: the ranks may share it.
+    safe_step = verdict.safe if verdict.safe in older_steps else min(older_steps, default=None)
+    kept_steps = safe_step, pending_step(headers, verdict)
+    is_held = [
+        header.complete and (header.pinned or header.step in kept_steps) for header in headers
+    ]
+    free = [i for i, header in enumerate(headers) if header is not NOTHING and not is_held[i]]
+    # Incomplete slots come first, then the oldest.
     return sorted(free, key=lambda i: (headers[i].complete, headers[i].sequence))

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.protocol.node_files import NodeFiles
 from keepstep.protocol.peer_address import PeerAddress
@@ -44,6 +44,9 @@ from keepstep.snapshot.writing.neighbor import MAX_BYTES, NeighborSender
 from keepstep.snapshot.writing.plan import SlotPlan, plan_section
 from keepstep.snapshot.writing.slot_file import SPARE, SlotFile, padded_size
 
+if TYPE_CHECKING:
+    import torch
+
 ROUND_WAIT_S = 10.0  # for a slot, if a snapshot must be taken
 ROUND_POLL_S = 0.002
 FOLDER_WAIT_S = 10.0  # for the agent to replace a folder that a cleaner has removed
@@ -69,9 +72,11 @@ def _find_owner(folder: Path) -> int | None:
 
 
 class SnapshotWriter:
-    """Writes the snapshots of one rank.
+    """Writes the snapshots of one rank into its slots.
 
     ``restored`` is the newest step from before this generation; newer snapshots are discarded.
+    ``limit`` is the number of slots that fit into memory. In a *round*, the agents make a large
+    snapshot safe, and their *verdict* says which steps a rank must keep.
     """
 
     def __init__(
@@ -81,8 +86,9 @@ class SnapshotWriter:
         self._place = place
         self._neighbor = None if neighbor is None else NeighborSender(neighbor)
         self._slots = [SlotFile(slot_path(shm, place.rank, i)) for i in range(SLOTS)]
-        self._third = ThirdSlotAllocator(self._slots)
-        self._devices: set[Any] | None = None  # of the newest snapshot, if that was large
+        self._third_slot = ThirdSlotAllocator(self._slots)
+        # The accelerators of the newest snapshot. None unless that was a large one.
+        self._large_snapshot_devices: set[torch.device] | None = None
         self._sequence = max(
             (slot.header.sequence for slot in self._slots if slot.header.valid), default=0
         )
@@ -92,7 +98,7 @@ class SnapshotWriter:
         self._shm = shm
         self._rounds = RoundFiles(shm)
         self._verdict: RoundVerdict | None = None  # stays valid if a cleaner removes its file
-        self._owner = _find_owner(shm)
+        self._folder_uid = _find_owner(shm)
         self._folder_wait_s = FOLDER_WAIT_S
         self.shape_changes = 0  # number of times that the state's structure changed
         self.size = 0  # size in bytes of the last slot that was admitted
@@ -103,6 +109,7 @@ class SnapshotWriter:
         """Return what the agents' rounds have settled, or None if this rank takes part in none."""
         verdict = self._rounds.verdict() or self._verdict
         self._verdict = verdict
+        # If we hold a large snapshot and the agent runs rounds, the first verdict is yet to come.
         if (
             verdict is None
             and any(slot.header.large for slot in self._slots)
@@ -135,13 +142,13 @@ class SnapshotWriter:
             self._rounds.ring()
 
     def _await_folder(self) -> bool:
-        """Return whether our folder exists.
+        """Wait for the agent to replace a removed folder. Return whether it exists, and is ours.
 
-        Another user may have taken its name. Only the first call waits in vain.
+        Another user may have taken its name. After one wait in vain, later calls do not wait.
         """
         deadline = time.monotonic() + self._folder_wait_s
         while True:
-            is_ours = _find_owner(self._shm) == self._owner
+            is_ours = _find_owner(self._shm) == self._folder_uid
             if is_ours or time.monotonic() >= deadline:
                 break
             time.sleep(ROUND_POLL_S)
@@ -163,21 +170,21 @@ class SnapshotWriter:
         return verdict.agreed if verdict.agreed in self.list_steps() else 0
 
     def accepts_snapshot(self, step: int, pin: bool, is_last: bool = False) -> bool:
-        """Whether a snapshot of ``step`` is of use and has a slot.
+        """Whether a snapshot of ``step`` is of use and has a slot. ``pin``: it is for a checkpoint.
 
         A last snapshot, or a checkpoint's without memory for a third slot, may wait until a round
         has compared the ranks' steps.
         """
         verdict = self.verdict()
-        if verdict is None or self.limit < 2:
-            return self._choose(pin) is not None
-        self._newest()
-        may_wait = is_last or (pin and not self._pinned())
+        if verdict is None or self.limit < 2:  # rounds need two slots
+            return self._choose_slot(pin) is not None
+        self._refresh_headers()
+        may_wait = is_last or (pin and not self._has_pinned_slot())
         if not may_wait:
             is_wanted = slot_rule.wants_snapshot(self._headers(), verdict, step)
-            return is_wanted and self._choose(pin=False) is not None
+            return is_wanted and self._choose_slot(pin=False) is not None
         deadline = time.monotonic() + ROUND_WAIT_S
-        while self._choose(pin) is None:
+        while self._choose_slot(pin) is None:
             if time.monotonic() >= deadline:
                 return False
             time.sleep(ROUND_POLL_S)
@@ -210,19 +217,19 @@ class SnapshotWriter:
         shared_size, own_size = plan.sizes
         shared_text_size = checksums_size(shared_size) + len(texts[0])
         own_text_size = checksums_size(own_size) + len(texts[1])
-        needed = padded_size(HEADER + shared_size + own_size + shared_text_size + own_text_size)
-        if needed - SPARE > self.size:
-            self._admit(needed)
-        slot = self._choose(pin)
+        slot_bytes = padded_size(HEADER + shared_size + own_size + shared_text_size + own_text_size)
+        if slot_bytes - SPARE > self.size:  # the state has outgrown the admitted size
+            self._admit(slot_bytes)
+        slot = self._choose_slot(pin)
         if slot is not None and not slot.exists:  # other processes may have taken memory since
-            self._admit(max(needed, self.size))
-            slot = self._choose(pin)
+            self._admit(max(slot_bytes, self.size))
+            slot = self._choose_slot(pin)
         if slot is None:
             return None
         self._sequence += 1
         header = SlotHeader(
             state=COMPLETE,
-            pinned=pin and not self._pinned(),
+            pinned=pin and not self._has_pinned_slot(),
             rank=self._place.rank,
             world_size=self._place.world_size,
             step=step,
@@ -252,7 +259,7 @@ class SnapshotWriter:
     def commit(self, draft: SnapshotDraft) -> None:
         """Make a filled slot COMPLETE, and announce it."""
         draft.slot.complete(draft.header.pinned)
-        self._devices = draft.devices if draft.header.large else None
+        self._large_snapshot_devices = draft.devices if draft.header.large else None
         if draft.header.large:
             self._rounds.ring()
         elif self._neighbor is not None:
@@ -261,9 +268,12 @@ class SnapshotWriter:
         self.bytes_written = draft.written
 
     def _admit(self, size: int) -> None:
-        """Check capacity before creating or growing a slot, and free slots that no longer fit."""
+        """Lower ``limit`` to the slots of ``size`` bytes that fit, and drop those beyond it.
+
+        Call it before a slot is created or grows.
+        """
         self.size = size
-        newest = self._newest()
+        newest = self._refresh_and_find_newest()
         fitting = count_fitting_slots(self._shm, size, self._place.local_world_size)
         # However full memory gets, the rank can reuse its newest slot.
         can_reuse = newest is not None and padded_size(newest.header.end) >= size - SPARE
@@ -271,51 +281,55 @@ class SnapshotWriter:
         self.limit = min(self.limit, max(fewest, fitting))
         existing = [slot for slot in self._slots if slot.exists]
         surplus = max(0, len(existing) - max(1, self.limit))
-        for slot in self._spare()[:surplus]:
+        for slot in self._list_free_slots()[:surplus]:
             slot.drop()
 
-    def _spare(self) -> list[SlotFile]:
+    def _list_free_slots(self) -> list[SlotFile]:
         """Return the existing slots that may be overwritten, best first."""
-        newest = self._newest()
+        newest = self._refresh_and_find_newest()
         verdict = self.verdict() if self.limit > 1 else None
         if verdict is not None:
             return [self._slots[i] for i in slot_rule.list_free_slots(self._headers(), verdict)]
-        return self._unheld(newest)
+        return self._list_free_without_rounds(newest)
 
-    def _unheld(self, newest: SlotFile | None) -> list[SlotFile]:
-        usable = [
+    def _list_free_without_rounds(self, newest: SlotFile | None) -> list[SlotFile]:
+        """Return the existing slots that are neither ``newest`` nor pinned, best first."""
+        free = [
             slot
             for slot in self._slots
             if slot.exists
             and slot is not newest
             and not (slot.header.complete and slot.header.pinned)
         ]
-        return sorted(usable, key=lambda slot: (slot.header.complete, slot.header.sequence))
+        return sorted(free, key=lambda slot: (slot.header.complete, slot.header.sequence))
 
     def tend(self, pin_is_near: bool) -> None:
         """Give a large state a third slot from shortly before a checkpoint until that is written.
 
         Call it between snapshots.
         """
-        if self._devices is None or self._plan is None or self.limit < 2 or self._third.is_busy:
+        if self._large_snapshot_devices is None or self._plan is None:  # the state is not large
             return
-        self._newest()
+        if self.limit < 2 or self._third_slot.is_busy:
+            return
+        self._refresh_headers()
         existing = sum(1 for slot in self._slots if slot.exists)
-        if not (pin_is_near or self._pinned()):
-            spare = self._spare() if existing == SLOTS else []
-            if spare:
-                self._third.free(spare[0])
+        needs_third_slot = pin_is_near or self._has_pinned_slot()
+        if not needs_third_slot:
+            free_slots = self._list_free_slots() if existing == SLOTS else []
+            if free_slots:
+                self._third_slot.free(free_slots[0])
         elif existing == SLOTS - 1:
             with contextlib.suppress(OSError):
-                # Parity has its memory by now.
+                # Count again, because parity has taken its memory by now.
                 fitting = count_fitting_slots(self._shm, self.size, self._place.local_world_size)
                 self.limit = max(existing, fitting)
             if self.limit == SLOTS:
-                self._third.create(self.size - SPARE, self._plan, self._devices)
+                self._third_slot.create(self.size - SPARE, self._plan, self._large_snapshot_devices)
 
     def close(self) -> None:
         """Wait until no thread works on a slot, so that another writer may follow."""
-        self._third.wait()
+        self._third_slot.wait()
 
     def readmit(self) -> None:
         """Make the next ``write`` look for free memory again."""
@@ -324,13 +338,13 @@ class SnapshotWriter:
 
     def pin_newest(self) -> None:
         """Pin the newest complete slot, unless another one is pinned."""
-        newest = self._newest()
-        if newest is not None and not self._pinned():
+        newest = self._refresh_and_find_newest()
+        if newest is not None and not self._has_pinned_slot():
             newest.pin()
 
     def await_slot(self, held_step: int) -> None:
-        """Wait for the slot of ``held_step`` if no other one is free."""
-        if 0 < self.limit < SLOTS and self._choose(pin=True) is None:
+        """If memory is short and no slot is free, wait until ``held_step`` is unpinned."""
+        if 0 < self.limit < SLOTS and self._choose_slot(pin=True) is None:
             self.await_unpin(held_step, HELD_WAIT_S)
 
     def force_free_slot(self) -> None:
@@ -339,18 +353,18 @@ class SnapshotWriter:
         If none comes, give up the newest unpinned snapshot, or else the oldest pinned one.
         """
         deadline = time.monotonic() + HELD_WAIT_S
-        while self._choose(pin=True) is None and time.monotonic() < deadline:
+        while self._choose_slot(pin=True) is None and time.monotonic() < deadline:
             time.sleep(ROUND_POLL_S)
-        held = [slot.header for slot in self._slots if slot.header.complete]
-        if held and self._choose(pin=True) is None:
-            unpinned = [header.step for header in held if not header.pinned]
-            step = max(unpinned) if unpinned else min(header.step for header in held)
+        complete = [slot.header for slot in self._slots if slot.header.complete]
+        if complete and self._choose_slot(pin=True) is None:
+            unpinned = [header.step for header in complete if not header.pinned]
+            step = max(unpinned) if unpinned else min(header.step for header in complete)
             invalidate_snapshot(self._shm, self._place.rank, step)
 
     def await_unpin(self, step: int, limit_s: float = UNPIN_WAIT_S) -> None:
         """Wait while ``step`` is the only pinned one."""
         deadline = time.monotonic() + limit_s
-        while self._newest() and time.monotonic() < deadline:
+        while self._refresh_and_find_newest() and time.monotonic() < deadline:
             pinned = [header for header in self._headers() if header.complete and header.pinned]
             if [header.step for header in pinned] != [step]:
                 return
@@ -359,34 +373,38 @@ class SnapshotWriter:
     def _headers(self) -> list[SlotHeader]:
         return [slot.header for slot in self._slots]
 
-    def _newest(self) -> SlotFile | None:
-        """Refresh all headers, and return the newest complete slot."""
+    def _refresh_headers(self) -> None:
         for slot in self._slots:
             slot.refresh()
+
+    def _refresh_and_find_newest(self) -> SlotFile | None:
+        """Refresh all headers, and return the newest complete slot."""
+        self._refresh_headers()
         return max(
             (slot for slot in self._slots if slot.header.complete),
             key=lambda slot: slot.header.sequence,
             default=None,
         )
 
-    def _pinned(self) -> bool:
+    def _has_pinned_slot(self) -> bool:
         return any(slot.header.complete and slot.header.pinned for slot in self._slots)
 
-    def _choose(self, pin: bool) -> SlotFile | None:
-        """Return the slot to overwrite.
+    def _choose_slot(self, pin: bool) -> SlotFile | None:
+        """Return the slot for the next snapshot, or None. ``pin``: it is for a checkpoint.
 
         Only a checkpoint waits for a third slot that is being created.
         """
-        is_busy = self._third.is_busy
-        slot = self._best(pin)
-        if not is_busy or slot is None or slot.exists:
+        is_allocator_busy = self._third_slot.is_busy
+        slot = self._find_best_slot(pin)
+        if not is_allocator_busy or slot is None or slot.exists:
             return slot
+        # The missing slot may be the one that the allocator's thread works on.
         if not pin:
             return None
-        self._third.wait()
-        return self._best(pin)
+        self._third_slot.wait()
+        return self._find_best_slot(pin)
 
-    def _best(self, pin: bool) -> SlotFile | None:
+    def _find_best_slot(self, pin: bool) -> SlotFile | None:
         """Return the best slot to overwrite or create, without waiting.
 
         Existing slots have warm memory, so a third one is created only for a pin.
@@ -394,18 +412,20 @@ class SnapshotWriter:
         """
         if self.limit == 0:
             return None
-        newest = self._newest()
+        newest = self._refresh_and_find_newest()
         verdict = self.verdict() if self.limit > 1 else None
         if verdict is not None:
             index = slot_rule.choose_slot(self._headers(), verdict, self.limit, urgent=pin)
             return None if index is None else self._slots[index]
-        usable = self._unheld(newest)
-        if usable:
-            return usable[0]
+        free = self._list_free_without_rounds(newest)
+        if free:
+            return free[0]
         missing = [slot for slot in self._slots if not slot.exists]
         if missing and SLOTS - len(missing) < self.limit:
             return missing[0]
-        return newest if self.limit == 1 and pin and not self._pinned() else None
+        if self.limit == 1 and pin and not self._has_pinned_slot():
+            return newest
+        return None
 
     def _read_state(
         self, shared: Any, own: Any
@@ -435,7 +455,7 @@ class ThirdSlotAllocator:
     def __init__(self, slots: list[SlotFile]) -> None:
         self._slots = slots
         self._thread: threading.Thread | None = None
-        self._made: dict[int, SlotFile] = {}
+        self._created_slots: dict[int, SlotFile] = {}
 
     @property
     def is_busy(self) -> bool:
@@ -444,14 +464,15 @@ class ThirdSlotAllocator:
         return self._thread is not None
 
     def wait(self) -> None:
+        """Wait for the thread, and put the slot that it has created into ``slots``."""
         if self._thread is not None:
             self._thread.join()
         self._thread = None
-        while self._made:
-            index, slot = self._made.popitem()
+        while self._created_slots:
+            index, slot = self._created_slots.popitem()
             self._slots[index] = slot
 
-    def create(self, size: int, plan: SlotPlan, devices: set[Any]) -> None:
+    def create(self, size: int, plan: SlotPlan, devices: set[torch.device]) -> None:
         """Start to create the missing slot. Without memory, it stays missing."""
         index = next(i for i, slot in enumerate(self._slots) if not slot.exists)
         slot = SlotFile(self._slots[index].path)
@@ -462,11 +483,12 @@ class ThirdSlotAllocator:
             except OSError:
                 slot.drop()
             slot.refresh()
-            self._made[index] = slot
+            self._created_slots[index] = slot
 
         self._start(reserve)
 
     def free(self, slot: SlotFile) -> None:
+        """Replace the slot with a missing one at once, and release its memory in a thread."""
         missing = SlotFile(slot.path)
         self._slots[self._slots.index(slot)] = missing
         missing.header = NOTHING

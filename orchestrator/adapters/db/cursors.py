@@ -16,11 +16,8 @@ CursorKey = tuple[int | float | str, ...]
 
 def encode_cursor(kind: str, key: CursorKey) -> str:
     """Return a cursor that continues the list ``kind`` after ``key``."""
-    return (
-        base64.urlsafe_b64encode(json.dumps([kind, *key], separators=(",", ":")).encode())
-        .decode()
-        .rstrip("=")
-    )
+    payload = json.dumps([kind, *key], separators=(",", ":")).encode()
+    return base64.urlsafe_b64encode(payload).decode().rstrip("=")
 
 
 def decode_cursor(kind: str, cursor: str, shape: tuple[type, ...]) -> CursorKey:

@@ -40,8 +40,8 @@ def copy_database(source: Engine, target: Engine) -> int:
             reader.execute(text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
             disable_timeouts(reader)
         schema.create_schema(writer, schema.read_revision(reader))
-        # Only the migrations know the tables of an older schema. A SQLite file holds nothing but
-        # ours.
+        # Our definitions do not fit an older schema, so ask a database for its tables. Prefer the
+        # target if it is a SQLite file, because that holds no tables of other programs.
         tables = MetaData()
         tables.reflect(
             writer if writer.dialect.name == "sqlite" else reader,
@@ -51,19 +51,21 @@ def copy_database(source: Engine, target: Engine) -> int:
 
 
 def _copy_table(table: Table, reader: Connection, writer: Connection) -> int:
+    """Copy a table's rows and its id counter. Return the number of rows."""
     writer.execute(delete(table))  # a migration may have added rows
     count = 0
-    for rows in (
-        reader.execute(select(table).execution_options(yield_per=BATCH)).mappings().partitions()
-    ):
+    result = reader.execute(select(table).execution_options(yield_per=BATCH))
+    for rows in result.mappings().partitions():
         writer.execute(insert(table), [dict(row) for row in rows])
         count += len(rows)
-    if table.autoincrement_column is not None and (last := _last_id(reader, table)):
-        _set_last_id(writer, table, last)
+    if table.autoincrement_column is not None:
+        last_id = _read_last_id(reader, table)
+        if last_id:
+            _set_last_id(writer, table, last_id)
     return count
 
 
-def _last_id(connection: Connection, table: Table) -> int | None:
+def _read_last_id(connection: Connection, table: Table) -> int | None:
     """Return the highest id that the table ever gave out.
 
     Readers remember ids, so those of deleted rows must not come back.

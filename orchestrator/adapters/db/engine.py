@@ -42,7 +42,7 @@ _SQLITE_OUTAGES = frozenset(
     }
 )
 _write_locks: WeakKeyDictionary[Engine, threading.Lock] = WeakKeyDictionary()
-_WRITE = "keepstep_write"
+_WRITE_OPTION = "keepstep_write"
 FAILURES: Counter[str] = Counter()  # failed transactions since this process started
 # Our transactions never pause between statements. One that is idle for seconds belongs to a
 # suspended server and blocks all others.
@@ -72,9 +72,9 @@ def open_engine(url: str | URL) -> Engine:
         ) from error
     backend = parsed.get_backend_name()
     if backend == "sqlite":
-        return _sqlite(parsed)
+        return _open_sqlite(parsed)
     if backend == "postgresql":
-        return _postgresql(parsed)
+        return _open_postgresql(parsed)
     raise ValueError(
         f"database_url: {backend} is not supported; "
         "use sqlite:////path/to/file.db or postgresql://user@host/name"
@@ -100,15 +100,15 @@ def write_transaction(engine: Engine) -> Iterator[Connection]:
     """Open a transaction that writes. Raises Unavailable when the database does not respond."""
     with (
         _count_outages(),
-        _write_turn(engine),
-        engine.connect().execution_options(**{_WRITE: True}) as connection,
+        _hold_write_lock(engine),
+        engine.connect().execution_options(**{_WRITE_OPTION: True}) as connection,
         connection.begin(),
     ):
         yield connection
 
 
 @contextmanager
-def _write_turn(engine: Engine) -> Iterator[None]:
+def _hold_write_lock(engine: Engine) -> Iterator[None]:
     """Queue the writers of SQLite, which allows one at a time.
 
     A lock wakes them faster than SQLite and leaves connections to readers.
@@ -134,8 +134,9 @@ def read_transaction(engine: Engine) -> Iterator[Connection]:
 
 @contextmanager
 def snapshot_transaction(engine: Engine) -> Iterator[Connection]:
-    """Like ``read_transaction``, but all statements see the same moment, as they always do in
-    SQLite.
+    """Like ``read_transaction``, but all statements see the same moment.
+
+    In SQLite, they always do.
     """
     with _count_outages(), engine.connect() as connection:
         if engine.dialect.name == "postgresql":
@@ -168,9 +169,9 @@ def _translate_errors() -> Iterator[None]:
         ) from error
     except DBAPIError as error:
         if _lacks_table(error):
-            raise Unavailable(_one_line(error, "; run `keepstep db upgrade`")) from error
+            raise Unavailable(_format_error(error, "; run `keepstep db upgrade`")) from error
         if _is_outage(error):
-            raise Unavailable(_one_line(error, _MEANWHILE)) from error
+            raise Unavailable(_format_error(error, _MEANWHILE)) from error
         raise
 
 
@@ -185,22 +186,24 @@ def _is_outage(error: DBAPIError) -> bool:
     """Return whether the database failed, not the statement."""
     # SQLite raises OperationalError for wrong statements too.
     if isinstance(error.orig, sqlite3.Error):
-        return getattr(error.orig, "sqlite_errorcode", 0) & 0xFF in _SQLITE_OUTAGES
+        primary_code = getattr(error.orig, "sqlite_errorcode", 0) & 0xFF  # without the extension
+        return primary_code in _SQLITE_OUTAGES
     read_only = getattr(error.orig, "sqlstate", None) == _READ_ONLY
     return isinstance(error, OperationalError) or error.connection_invalidated or read_only
 
 
-def _one_line(error: DBAPIError, remedy: str) -> str:
+def _format_error(error: DBAPIError, remedy: str) -> str:
     return f"database: {' '.join(str(error.orig).split())}{remedy}"
 
 
-def _sqlite(url: URL) -> Engine:
+def _open_sqlite(url: URL) -> Engine:
     path = sqlite_path(url)
-    if path is None:
+    if path is None:  # a database in memory lives in one connection, which all threads share
         engine = create_engine(url, poolclass=StaticPool, connect_args={"check_same_thread": False})
     else:
         path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         path.touch(mode=0o600)
+        # With mode=rw, a later connection fails instead of creating a new, empty file.
         existing = url.set(
             database=f"file:{quote(bytes(path))}", query={"mode": "rw", "uri": "true"}
         )
@@ -217,7 +220,7 @@ def _sqlite(url: URL) -> Engine:
     return engine
 
 
-def _set_up_sqlite(connection: Any, _record: Any) -> None:
+def _set_up_sqlite(connection: sqlite3.Connection, _record: Any) -> None:
     # Keeps the driver from opening transactions: _begin_sqlite does.
     connection.isolation_level = None
     connection.execute("PRAGMA foreign_keys = ON")
@@ -231,20 +234,20 @@ def _begin_sqlite(connection: Connection) -> None:
     # Writers lock at the start. A reader that becomes a writer would fail at once instead of
     # waiting.
     connection.exec_driver_sql(
-        "BEGIN IMMEDIATE" if connection.get_execution_options().get(_WRITE) else "BEGIN"
+        "BEGIN IMMEDIATE" if connection.get_execution_options().get(_WRITE_OPTION) else "BEGIN"
     )
 
 
-def _postgresql(url: URL) -> Engine:
+def _open_postgresql(url: URL) -> Engine:
     if url.drivername == "postgresql":
         url = url.set(drivername="postgresql+psycopg")
-    wanted: dict[str, str | int] = {
+    defaults: dict[str, str | int] = {
         "options": _POSTGRES_OPTIONS,
         "application_name": "keepstep",
         **_POSTGRES_SOCKET,
     }
     # Settings in the URL win.
-    arguments = {name: value for name, value in wanted.items() if name not in url.query}
+    arguments = {name: value for name, value in defaults.items() if name not in url.query}
     engine = create_engine(
         url,
         connect_args=arguments,
@@ -258,14 +261,16 @@ def _postgresql(url: URL) -> Engine:
 
 
 def _connect_postgresql(_dialect: Any, _record: Any, positional: Any, named: Any) -> Any:
+    """Handle SQLAlchemy's ``do_connect`` event, so that connections give up on a frozen server."""
     from orchestrator.adapters.db.silence_timeout import TimeoutConnection  # psycopg is an extra
 
     return TimeoutConnection.connect(*positional, **named)
 
 
 def disable_timeouts(connection: Connection) -> None:
-    """Let the statements of one PostgreSQL transaction take as long as they need, and let us
-    compute between them.
+    """Let the statements of one PostgreSQL transaction take as long as they need.
+
+    The transaction may also be idle for minutes while we compute.
     """
     connection.execute(text("SET LOCAL statement_timeout = 0"))
     connection.execute(text("SET LOCAL idle_in_transaction_session_timeout = '5min'"))

@@ -29,13 +29,13 @@ def name_columns(table: Table, columns: Sequence[Any]) -> dict[str, Any]:
     return dict(zip(table.columns.keys(), columns, strict=True))
 
 
-def decode_readable_rows(cls: type[T], table: Table, found: Sequence[Sequence[Any]]) -> list[T]:
+def decode_readable_rows(cls: type[T], table: Table, rows: Sequence[Sequence[Any]]) -> list[T]:
     """Return the readable rows.
 
     Unreadable ones are logged and skipped, so that the rest of a list stays visible.
     """
     items = []
-    for columns in found:
+    for columns in rows:
         try:
             items.append(decode_row(cls, table, name_columns(table, columns)))
         except UnreadableRecordError as error:

@@ -31,10 +31,10 @@ _ADAPTERS: dict[type, TypeAdapter[Any]] = {
     cls: TypeAdapter(cls) for cls in (Job, Attempt, JobEvent, Incident, TrackedCheckpoint)
 }
 _RANKS = TypeAdapter(tuple[RankReport, ...])
-MANY_RANKS = 250_000  # characters; about 256 ranks
+MANY_RANKS_CHARS = 250_000  # characters; about 256 ranks
 # Release 0.2 stored these columns as a job reported them. Their empty values stand in for
 # unreadable ones.
-_REPORTED = {
+_EMPTY_REPORTED_COLUMNS = {
     "metrics": "{}",
     "failures": "[]",
     "open_incidents": "[]",
@@ -49,14 +49,16 @@ def encode_row(table: Table, value: Any, names: Collection[str] | None = None) -
 
     An ``id`` of None is left out, so that the database assigns one.
     """
-    columns = _columns(table)
-    wanted = columns if names is None else names
-    items = ((name, columns[name], getattr(value, name)) for name in wanted if hasattr(value, name))
-    return {
-        name: encode_json(item) if json_text else escape_column(item)
-        for name, json_text, item in items
-        if not (name == "id" and item is None)
-    }
+    is_json = _flag_json_columns(table)
+    row = {}
+    for name in is_json if names is None else names:
+        if not hasattr(value, name):
+            continue
+        item = getattr(value, name)
+        if name == "id" and item is None:
+            continue
+        row[name] = encode_json(item) if is_json[name] else escape_column(item)
+    return row
 
 
 def decode_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
@@ -67,9 +69,10 @@ def decode_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
     try:
         return _parse_row(cls, table, columns)
     except UnreadableRecordError as error:
-        repaired = {name: _REPORTED.get(name, item) for name, item in columns.items()}
+        # Empty all columns that the job has reported, then put back each one that is readable.
+        repaired = {name: _EMPTY_REPORTED_COLUMNS.get(name, item) for name, item in columns.items()}
         loaded = _parse_row(cls, table, repaired)
-        for name in _REPORTED.keys() & columns.keys():
+        for name in _EMPTY_REPORTED_COLUMNS.keys() & columns.keys():
             try:
                 loaded = _parse_row(cls, table, repaired | {name: columns[name]})
                 repaired[name] = columns[name]
@@ -110,15 +113,14 @@ def _parse_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
 
 def decode_columns(table: Table, columns: Mapping[str, Any]) -> dict[str, Any]:
     """Return ``columns`` with their JSON parsed. Raises ValueError."""
-    json_text = _columns(table)
+    is_json = _flag_json_columns(table)
     return {
-        name: _decode_json(name, item) if json_text[name] else item
-        for name, item in columns.items()
+        name: _decode_json(name, item) if is_json[name] else item for name, item in columns.items()
     }
 
 
 @cache
-def _columns(table: Table) -> dict[str, bool]:
+def _flag_json_columns(table: Table) -> dict[str, bool]:
     """Map each column name to whether the column holds JSON."""
     return {column.name: bool(column.info.get("json")) for column in table.columns}
 
@@ -129,6 +131,7 @@ def escape_column(item: Any) -> Any:
 
 
 def encode_json(item: Any) -> str:
+    """Return ``item`` as JSON, with escapes for characters that cannot be encoded."""
     try:
         return to_json(item, inf_nan_mode="strings").decode()
     except PydanticSerializationError:
@@ -136,6 +139,7 @@ def encode_json(item: Any) -> str:
 
 
 def _escape_nested(item: Any) -> Any:
+    """Return ``item`` as plain dicts and lists, with ``escape_column`` applied to all texts."""
     if is_dataclass(item) and not isinstance(item, type):
         item = asdict(item)
     if isinstance(item, Mapping):
@@ -146,18 +150,18 @@ def _escape_nested(item: Any) -> Any:
 
 
 def _decode_json(name: str, text: str) -> Any:
-    if name == "ranks" and len(text) > MANY_RANKS:
-        return _many_ranks(text)
+    if name == "ranks" and len(text) > MANY_RANKS_CHARS:
+        return _parse_many_ranks(text)
     # The spec's strict types accept a list as a tuple only when they parse JSON themselves.
-    return _spec(text) if name == "spec" else from_json(text)
+    return _parse_spec(text) if name == "spec" else from_json(text)
 
 
-# They change seldom, but each reconciler pass and each page of a list reads them.
+# Ranks change seldom, but each reconciler pass and each page of a list reads them.
 @lru_cache(maxsize=8)
-def _many_ranks(text: str) -> tuple[RankReport, ...]:
+def _parse_many_ranks(text: str) -> tuple[RankReport, ...]:
     return _RANKS.validate_python(from_json(text))
 
 
 @lru_cache(maxsize=5000)  # a row is read again after each change, but its spec rarely changes
-def _spec(text: str) -> JobSpec:
+def _parse_spec(text: str) -> JobSpec:
     return JobSpec.model_validate_json(text, context=STORED)

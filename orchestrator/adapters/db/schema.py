@@ -21,7 +21,8 @@ from orchestrator.adapters.db.engine import disable_timeouts, read_transaction, 
 from orchestrator.adapters.db.tables import META, METADATA, TRIGGERS
 
 _PACKAGE = Path(__file__).parents[2]
-_LOCK = 0x6B656570  # an arbitrary number that other programs on this database are unlikely to use
+# An arbitrary number that other programs on this database are unlikely to use.
+_SCHEMA_LOCK_KEY = 0x6B656570
 
 
 class SchemaMismatchError(Exception):
@@ -40,7 +41,7 @@ def list_pending_revisions(engine: Engine) -> list[str]:
     """Return the revisions that ``upgrade_schema`` would run, oldest first. Raises Unavailable."""
     with read_transaction(engine) as connection:
         current = MigrationContext.configure(connection).get_current_revision()
-    return [script.revision for script in _scripts().iterate_revisions("head", current)][::-1]
+    return [script.revision for script in _load_scripts().iterate_revisions("head", current)][::-1]
 
 
 def upgrade_schema(engine: Engine) -> str | None:
@@ -49,12 +50,12 @@ def upgrade_schema(engine: Engine) -> str | None:
     Return the new revision, or None if there was nothing to do. Raises SchemaTooNewError,
     Unavailable.
     """
-    head = _scripts().get_current_head()
+    head = _load_scripts().get_current_head()
     with write_transaction(engine) as connection:
-        _lock(connection)
-        if _known_revision(connection) == head:
+        _lock_schema(connection)
+        if _read_known_revision(connection) == head:
             return None
-        command.upgrade(_config(connection), "head")
+        command.upgrade(_build_alembic_config(connection), "head")
         connection.execute(delete(META).where(META.c.key == "upgraded_by"))
         connection.execute(insert(META).values(key="upgraded_by", value=version("keepstep")))
     return head
@@ -65,7 +66,7 @@ def read_revision(connection: Connection) -> str:
 
     Raises SchemaTooNewError, SchemaTooOldError.
     """
-    current = _known_revision(connection)
+    current = _read_known_revision(connection)
     if current is None:
         raise SchemaTooOldError(
             "database: it has no tables of KeepStep; check --state-dir and KEEPSTEP_DATABASE_URL"
@@ -78,18 +79,18 @@ def create_schema(connection: Connection, wanted: str) -> None:
 
     Raises SchemaMismatchError if the database already has some.
     """
-    _lock(connection)
+    _lock_schema(connection)
     if {"alembic_version", *METADATA.tables} & set(inspect(connection).get_table_names()):
         raise SchemaMismatchError(
             "database: it already has tables of KeepStep, and a restore never overwrites them; "
             "create an empty database and set KEEPSTEP_DATABASE_URL to it"
         )
-    command.upgrade(_config(connection), wanted)
+    command.upgrade(_build_alembic_config(connection), wanted)
 
 
-def _lock(connection: Connection) -> None:
+def _lock_schema(connection: Connection) -> None:
     if connection.dialect.name == "postgresql":
-        connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _LOCK})
+        connection.execute(text("SELECT pg_advisory_xact_lock(:key)"), {"key": _SCHEMA_LOCK_KEY})
         disable_timeouts(connection)
 
 
@@ -98,13 +99,13 @@ def require_current(engine: Engine) -> None:
 
     Raises SchemaTooNewError, SchemaTooOldError, Unavailable.
     """
-    head = _scripts().get_current_head()
+    head = _load_scripts().get_current_head()
     with read_transaction(engine) as connection:
-        current = _known_revision(connection)
+        current = _read_known_revision(connection)
     if current != head:
-        found = "it has no tables yet" if current is None else f"its schema is {current}"
+        state_text = "it has no tables yet" if current is None else f"its schema is {current}"
         raise SchemaTooOldError(
-            f"database: {found}, but this version needs {head}; run `keepstep db upgrade`"
+            f"database: {state_text}, but this version needs {head}; run `keepstep db upgrade`"
         )
 
 
@@ -115,14 +116,12 @@ def require_columns(engine: Engine) -> None:
     """
     with read_transaction(engine) as connection:
         tables = inspect(connection).get_multi_columns(filter_names=list(METADATA.tables))
-        triggers = _find_missing_triggers(connection)
-    found = {
+        missing_triggers = _find_missing_triggers(connection)
+    present = {
         f"{table}.{column['name']}" for (_, table), columns in tables.items() for column in columns
     }
-    columns = sorted(
-        {str(column) for table in METADATA.tables.values() for column in table.columns} - found
-    )
-    missing = [f"column {name}" for name in columns] + triggers
+    expected = {str(column) for table in METADATA.tables.values() for column in table.columns}
+    missing = [f"column {name}" for name in sorted(expected - present)] + missing_triggers
     if missing:
         raise SchemaTooOldError(
             f"database: the {missing[0]} is missing, and no upgrade adds it. "
@@ -143,15 +142,15 @@ def _find_missing_triggers(connection: Connection) -> list[str]:
     ]
 
 
-def _known_revision(connection: Connection) -> str | None:
+def _read_known_revision(connection: Connection) -> str | None:
     """Return the database's revision; None if it has no tables. Raises SchemaTooNewError."""
     current = MigrationContext.configure(connection).get_current_revision()
     if current is not None and current not in {
-        script.revision for script in _scripts().walk_revisions()
+        script.revision for script in _load_scripts().walk_revisions()
     }:
         raise SchemaTooNewError(
-            f"database: KeepStep {_written_by(connection)} upgraded it to schema {current}, "
-            f"which this version, {version('keepstep')}, cannot read; "
+            f"database: KeepStep {_read_upgrading_version(connection)} upgraded it to "
+            f"schema {current}, which this version, {version('keepstep')}, cannot read; "
             "install that version or a newer one"
         )
     return current
@@ -162,52 +161,61 @@ def find_schema_drift(engine: Engine) -> list[str]:
 
     Ignores other programs' tables. Raises Unavailable.
     """
-    ours = set(METADATA.tables)
+    our_tables = set(METADATA.tables)
     options = {
         "compare_type": True,
         "compare_server_default": True,
-        "include_name": lambda name, kind, parents: kind != "table" or name in ours,
+        "include_name": lambda name, kind, parents: kind != "table" or name in our_tables,
     }
     with read_transaction(engine) as connection:
-        found = compare_metadata(MigrationContext.configure(connection, opts=options), METADATA)
+        comparison = compare_metadata(
+            MigrationContext.configure(connection, opts=options), METADATA
+        )
         triggers = [f"{name} is missing" for name in _find_missing_triggers(connection)]
-    return [
-        _difference(one) for item in found for one in (item if isinstance(item, list) else [item])
-    ] + triggers
+    differences = []
+    for item in comparison:
+        # Alembic reports the changes of one column as a list.
+        differences += item if isinstance(item, list) else [item]
+    return [_describe_difference(difference) for difference in differences] + triggers
 
 
-def _difference(found: Any) -> str:
-    """Describe one of Alembic's differences, such as ("add_column", schema, table, column). "add"
-    means the database lacks it.
+def _describe_difference(difference: Any) -> str:
+    """Describe one of Alembic's differences, such as ("add_column", schema, table, column).
+
+    The verb "add" means that the database lacks something.
     """
-    verb, what = found[0].split("_", 1)
+    operation, *details = difference
+    verb, what = operation.split("_", 1)
     if what == "column":
-        name = f"column {found[2]}.{found[3].name}"
+        _schema, table_name, column = details
+        name = f"column {table_name}.{column.name}"
     elif verb == "modify":
-        return f"column {found[2]}.{found[3]}: {what} is {found[5]}, expected {found[6]}"
+        _schema, table_name, column_name, _unchanged, actual, expected = details
+        return f"column {table_name}.{column_name}: {what} is {actual}, expected {expected}"
     elif what == "table":
-        name = f"table {found[1].name}"
+        name = f"table {details[0].name}"
     else:
-        name = f"{what} {found[1].name} of {found[1].table.name}"
+        index_or_constraint = details[0]
+        name = f"{what} {index_or_constraint.name} of {index_or_constraint.table.name}"
     return f"{name} is missing" if verb == "add" else f"{name} is unknown to this version"
 
 
-def _scripts() -> ScriptDirectory:
-    return ScriptDirectory.from_config(_config())
+def _load_scripts() -> ScriptDirectory:
+    return ScriptDirectory.from_config(_build_alembic_config())
 
 
-def _config(connection: Connection | None = None) -> Config:
+def _build_alembic_config(connection: Connection | None = None) -> Config:
     config = Config(attributes={"connection": connection})
-    config.set_main_option("script_location", str(_migrations()).replace("%", "%%"))
+    config.set_main_option("script_location", str(_find_migrations()).replace("%", "%%"))
     return config
 
 
-def _migrations() -> Path:
+def _find_migrations() -> Path:
     in_wheel = _PACKAGE / "migrations"
     return in_wheel if in_wheel.is_dir() else _PACKAGE.parent / "migrations"
 
 
-def _written_by(connection: Connection) -> str:
+def _read_upgrading_version(connection: Connection) -> str:
     return (
         connection.execute(select(META.c.value).where(META.c.key == "upgraded_by")).scalar()
         or "(unknown version)"

@@ -32,27 +32,28 @@ class TimeoutConnection(psycopg.Connection[Any]):
     silence_limit_s: float | None = 20.0  # longer than statement_timeout
 
     def wait(self, gen: PQGen[T], *limits: Any, **more: Any) -> T:
-        return super().wait(self._watched(gen), *limits, **more)
+        return super().wait(self._limit_silence(gen), *limits, **more)
 
-    def _watched(self, gen: PQGen[T]) -> PQGen[T]:
-        """Run ``gen`` and check the silence. psycopg resumes it several times a second, with a
-        false value if no data came.
+    def _limit_silence(self, gen: PQGen[T]) -> PQGen[T]:
+        """Wrap psycopg's generator for one operation, and raise ServerSilent after a long silence.
+
+        psycopg resumes it several times a second, with a false value if no data came.
         """
         try:
-            wanted = next(gen)
-            since = time.monotonic()
+            awaited_io = next(gen)
+            last_data_at = time.monotonic()
             while True:
-                ready = yield wanted
+                ready = yield awaited_io
                 if ready:
-                    since = time.monotonic()
+                    last_data_at = time.monotonic()
                 elif (
                     self.silence_limit_s is not None
-                    and time.monotonic() - since > self.silence_limit_s
+                    and time.monotonic() - last_data_at > self.silence_limit_s
                 ):
                     self.close()
                     raise ServerSilent(
                         f"the server has not responded for {self.silence_limit_s:g} s"
                     )
-                wanted = gen.send(ready)
+                awaited_io = gen.send(ready)
         except StopIteration as end:
             return end.value  # type: ignore[no-any-return]

@@ -31,10 +31,8 @@ def guarded_update(connection: Connection, job: Job, names: Sequence[str]) -> Jo
 
     Raises VersionConflictError if it has.
     """
-    if (
-        connection.execute(build_guarded_update(tuple(names)), guarded_values(job, names)).rowcount
-        == 0
-    ):
+    updated = connection.execute(build_guarded_update(tuple(names)), guarded_values(job, names))
+    if updated.rowcount == 0:
         raise VersionConflictError(f"job {job.id} has changed since version {job.version}")
     return replace(job, version=job.version + 1)
 
@@ -66,6 +64,7 @@ def insert_job(
     sealed: str | None,
     references: Iterable[DataReference],
 ) -> None:
+    """Insert a new job with its references, ``sealed`` secrets, labels and first event."""
     connection.execute(insert(JOBS), encode_row(JOBS, job) | {"references_recorded": True})
     insert_references(connection, job.id, references)
     if sealed is not None:
@@ -88,7 +87,10 @@ def insert_references(
 
 
 def insert_events(connection: Connection, job: Job, events: Sequence[JobEvent]) -> None:
-    """Add the events that are new. Update the row of their job first."""
+    """Add the events that are not stored yet, and drop the oldest ones about checkpoints.
+
+    The caller updates the job's row first. That lock gives the events their ids in commit order.
+    """
     insert_new(
         connection,
         EVENTS,
@@ -108,14 +110,16 @@ def insert_events(connection: Connection, job: Job, events: Sequence[JobEvent]) 
 
 def record_check(connection: Connection, job_id: str, check: CheckpointCheck) -> None:
     """Save the result of a checkpoint verification unless a later one is known."""
-    older = or_(CHECKPOINTS.c.verified_at.is_(None), CHECKPOINTS.c.verified_at < check.at)
-    mine = (
+    has_older_result = or_(
+        CHECKPOINTS.c.verified_at.is_(None), CHECKPOINTS.c.verified_at < check.at
+    )
+    is_checkpoint = (
         CHECKPOINTS.c.job_id == escape_column(job_id),
         CHECKPOINTS.c.url == escape_column(check.url),
     )
     connection.execute(
         update(CHECKPOINTS)
-        .where(*mine, older)
+        .where(*is_checkpoint, has_older_result)
         .values(verified_at=check.at, problem=escape_column(check.problem))
     )
 
@@ -147,6 +151,7 @@ def _build_insert(dialect: str, table: Table, unique: tuple[str, ...]) -> Any:
 def upsert(
     connection: Connection, table: Table, rows: Sequence[Mapping[str, Any]], unique: Sequence[str]
 ) -> None:
+    """Insert rows, or update those whose ``unique`` columns exist. All need the same keys."""
     if rows:
         connection.execute(
             _build_upsert(connection.dialect.name, table, tuple(rows[0]), tuple(unique)), rows
@@ -166,8 +171,8 @@ def flag_abandoned(connection: Connection, job: Job) -> None:
     """List the checkpoints that the job's rollbacks have abandoned as ruined."""
     column = CHECKPOINTS.c
     abandoned = [
-        and_(column.step > each.good_step, column.generation <= each.generation)
-        for each in job.protection.rollbacks
+        and_(column.step > rollback.good_step, column.generation <= rollback.generation)
+        for rollback in job.protection.rollbacks
     ]
     if abandoned:
         connection.execute(

@@ -95,8 +95,8 @@ from orchestrator.errors import KeyReusedError, RefusedError
 from orchestrator.principal import SERVER, Principal
 from workers.contract.messages import CheckpointCheck, CheckpointRecord, Incident
 
-_INTENT = ("desired", "grace_s", "forced", "suspended_by")
-_FIXED = (
+_INTENT_COLUMNS = ("desired", "grace_s", "forced", "suspended_by")
+_FIXED_COLUMNS = (
     "id",
     "name",
     "spec",
@@ -112,8 +112,8 @@ _FIXED = (
     "chosen",
     "references_recorded",
 )
-_OF_OTHERS = ("cost_limit", "stop_at")
-_EXPLANATION = (
+_COLUMNS_OF_OTHER_WRITERS = ("cost_limit", "stop_at")
+_EXPLANATION_COLUMNS = (
     "reason",
     "message",
     "message_source",
@@ -184,8 +184,13 @@ class SqlStore(JobQueries):
         references = {*list_named_references(job.spec, job.origin), *by_path}
         with write_transaction(self._engine) as connection:
             lock_sources(connection, references, job)
-            active = _active_retry(connection, job)
-            existing = self._by_key(connection, active or job, idempotency_key, body_hash) or active
+            active_retry = _find_active_retry(connection, job)
+            existing = (
+                self._claim_idempotency_key(
+                    connection, active_retry or job, idempotency_key, body_hash
+                )
+                or active_retry
+            )
             if existing is not None:
                 return existing, False
             if limits is not None:
@@ -203,11 +208,12 @@ class SqlStore(JobQueries):
         """
         with write_transaction(self._engine) as connection:
             lock_jobs(connection, [job_id])
-            listed = find_active_experiment(connection, job_id)
-            if listed:  # first, because a set hands its need on to a new member
+            set_id = find_active_experiment(connection, job_id)
+            # Check this before the dependents, because a set hands its need on to a new member.
+            if set_id:
                 raise RefusedError(
                     "member_in_use",
-                    f"{listed} still needs job {job_id} or its members; delete {listed} first",
+                    f"{set_id} still needs job {job_id} or its members; delete {set_id} first",
                 )
             dependents = find_job_dependents(connection, job_id)
             if dependents:
@@ -216,7 +222,7 @@ class SqlStore(JobQueries):
             connection.execute(update(JOBS).where(JOBS.c.id == job_id).values(deleting_at=now))
         return []
 
-    def _by_key(
+    def _claim_idempotency_key(
         self, connection: Connection, job: Job, key: str | None, body_hash: str
     ) -> Job | None:
         """Return the job that an earlier request with this key made.
@@ -231,36 +237,37 @@ class SqlStore(JobQueries):
             "job_id": job.id,
             "created_at": job.created_at,
         }
-        return (
-            None
-            if insert_new(connection, IDEMPOTENCY_KEYS, [columns], ("key",))
-            else self._job_of_key(connection, key, body_hash)
-        )
+        if insert_new(connection, IDEMPOTENCY_KEYS, [columns], ("key",)):
+            return None
+        return self._read_job_of_key(connection, key, body_hash)
 
-    def _job_of_key(self, connection: Connection, key: str, body_hash: str) -> Job:
-        found = connection.execute(
+    def _read_job_of_key(self, connection: Connection, key: str, body_hash: str) -> Job:
+        """Return the job that an idempotency key made. Raises KeyReusedError for another body."""
+        stored_hash, *job_columns = connection.execute(
             select(IDEMPOTENCY_KEYS.c.body_hash, JOBS)
             .join(JOBS, JOBS.c.id == IDEMPOTENCY_KEYS.c.job_id)
             .where(IDEMPOTENCY_KEYS.c.key == key)
         ).one()
-        if found[0] != body_hash:
+        if stored_hash != body_hash:
             raise KeyReusedError(
                 f"Idempotency-Key: {key!r} was already used with a different body; "
                 "use a new key for a new job"
             )
-        return decode_row(Job, JOBS, name_columns(JOBS, found[1:]))
+        return decode_row(Job, JOBS, name_columns(JOBS, job_columns))
 
     def save_intent(
         self, job: Job, event: JobEvent, with_spec: bool = False, sealed: str | None = None
     ) -> Job:
-        """Save the fields in ``_INTENT``, ``turn``, and perhaps spec and secrets.
+        """Save what a user wants of a job, such as a cancel, with its event. Return the job.
 
-        Raises VersionConflictError if ``job.version`` is outdated.
+        ``with_spec``: save its spec too. ``sealed``: new encrypted secrets. Raises
+        VersionConflictError if ``job.version`` is outdated.
         """
+        column_names = [*_INTENT_COLUMNS, "turn"]
+        if with_spec:
+            column_names.append("spec")
         with write_transaction(self._engine) as connection:
-            saved = guarded_update(
-                connection, job, (*_INTENT, "turn", "spec") if with_spec else (*_INTENT, "turn")
-            )
+            saved = guarded_update(connection, job, column_names)
             if sealed is not None:
                 upsert(connection, SECRETS, [{"job_id": job.id, "sealed": sealed}], ("job_id",))
             insert_events(connection, job, [event])
@@ -281,12 +288,13 @@ class SqlStore(JobQueries):
         _require_readable(step)
         attempt_row = _encode_attempt(step)
         column_names = JOBS.columns.keys()
-        status = tuple(name for name in column_names if name not in _FIXED + _INTENT + _OF_OTHERS)
+        untouched = _FIXED_COLUMNS + _INTENT_COLUMNS + _COLUMNS_OF_OTHER_WRITERS
+        status_columns = tuple(name for name in column_names if name not in untouched)
         if step.job.is_paused_by_verification:  # the only request that the reconciler makes
-            status += ("desired",)
+            status_columns += ("desired",)
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)
-            saved = guarded_update(connection, step.job, status)
+            saved = guarded_update(connection, step.job, status_columns)
             if step.attempt is not None:
                 _save_attempt(connection, step.attempt, attempt_row, step.same_ranks)
             insert_events(connection, step.job, step.events)
@@ -325,8 +333,8 @@ class SqlStore(JobQueries):
             with write_transaction(self._engine) as connection:
                 guard_lease(connection, fence)
                 connection.execute(
-                    build_guarded_update(_EXPLANATION),
-                    [guarded_values(job, _EXPLANATION) for job in jobs],
+                    build_guarded_update(_EXPLANATION_COLUMNS),
+                    [guarded_values(job, _EXPLANATION_COLUMNS) for job in jobs],
                 )
 
     # the records that the control loop and retention work on
@@ -341,25 +349,24 @@ class SqlStore(JobQueries):
     def sealed(self, job_id: str) -> str | None:
         """Return the job's sealed secrets. None if it has none."""
         with read_transaction(self._engine) as connection:
-            found: str | None = connection.execute(
+            sealed: str | None = connection.execute(
                 select(SECRETS.c.sealed).where(SECRETS.c.job_id == escape_column(job_id))
             ).scalar()
-        return found
+        return sealed
 
     def ended_before(self, moment: float, limit: int) -> list[str]:
-        """Return ids of jobs that ended before ``moment`` (Unix seconds), oldest first, without
-        those that have pinned checkpoints.
+        """Return the ids of jobs that ended before the Unix time ``moment``, oldest first.
 
-        A job with an event since ``moment`` does not count: its end may have been reported late or
-        with a wrong clock.
+        Jobs with pinned checkpoints are left out. So are jobs with an event since ``moment``,
+        because their end may have been reported late or with a wrong clock.
         """
         pinned = select(CHECKPOINTS.c.job_id).where(CHECKPOINTS.c.pinned_at.is_not(None))
-        recorded = exists().where(EVENTS.c.job_id == JOBS.c.id, EVENTS.c.at >= moment)
+        has_later_event = exists().where(EVENTS.c.job_id == JOBS.c.id, EVENTS.c.at >= moment)
         query = select(JOBS.c.id).where(
             JOBS.c.state.in_(FINAL_STATES),
             JOBS.c.ended_at < moment,
             JOBS.c.id.not_in(pinned),
-            ~recorded,
+            ~has_later_event,
         )
         query = query.where(JOBS.c.member_of == "")  # members go with their set
         return [job.id for job in self._rows(query.order_by(JOBS.c.ended_at).limit(limit))]
@@ -381,31 +388,35 @@ class SqlStore(JobQueries):
         }
 
     def relist(self, job_id: str, new: Sequence[CheckpointRecord], gone: Collection[str]) -> None:
-        """Add ``new`` checkpoints (oldest first) to the job's list, and remove those whose URLs are
-        in ``gone``.
+        """Update a job's list of checkpoints, and advance its ``checkpoint_step``.
+
+        ``new``: the checkpoints to add, oldest first. ``gone``: the URLs of those to remove.
         """
         require_readable(TrackedCheckpoint, CHECKPOINTS, new)
-        newest = max((record.step for record in new if not record.ruined), default=0)
-        mine = JOBS.c.id == escape_column(job_id)
-        later = or_(JOBS.c.checkpoint_step.is_(None), JOBS.c.checkpoint_step < newest)
+        newest_step = max((record.step for record in new if not record.ruined), default=0)
+        is_job = JOBS.c.id == escape_column(job_id)
+        is_behind = or_(JOBS.c.checkpoint_step.is_(None), JOBS.c.checkpoint_step < newest_step)
         with write_transaction(self._engine) as connection:
-            if connection.execute(select(JOBS.c.id).where(mine).with_for_update()).first() is None:
-                return
+            if (
+                connection.execute(select(JOBS.c.id).where(is_job).with_for_update()).first()
+                is None
+            ):
+                return  # the job was deleted
             upsert(
                 connection,
                 CHECKPOINTS,
                 [encode_row(CHECKPOINTS, record) for record in new],
                 ("url",),
             )
-            listed = CHECKPOINTS.c.url.in_([escape_column(url) for url in gone])
+            is_gone = CHECKPOINTS.c.url.in_([escape_column(url) for url in gone])
             connection.execute(
-                delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == escape_column(job_id), listed)
+                delete(CHECKPOINTS).where(CHECKPOINTS.c.job_id == escape_column(job_id), is_gone)
             )
-            if newest:
+            if newest_step:
                 connection.execute(
                     update(JOBS)
-                    .where(mine, later)
-                    .values(checkpoint_step=newest, version=JOBS.c.version + 1)
+                    .where(is_job, is_behind)
+                    .values(checkpoint_step=newest_step, version=JOBS.c.version + 1)
                 )
 
     def save_check(self, job_id: str, check: CheckpointCheck) -> None:
@@ -418,28 +429,25 @@ class SqlStore(JobQueries):
 
         Return False if its job is already being deleted.
         """
-        mine = (
+        is_checkpoint = (
             CHECKPOINTS.c.job_id == escape_column(job_id),
             CHECKPOINTS.c.url == escape_column(url),
         )
         with write_transaction(self._engine) as connection:
             if job_id not in lock_jobs(connection, [job_id]):
                 return False
-            connection.execute(update(CHECKPOINTS).where(*mine).values(pinned_at=at))
+            connection.execute(update(CHECKPOINTS).where(*is_checkpoint).values(pinned_at=at))
         return True
 
     def delete_job(self, job_id: str) -> None:
         """Delete a job with all its rows. Its usage and its share in the counters stay."""
-        mine = JOBS.c.id == escape_column(job_id)
+        is_job = JOBS.c.id == escape_column(job_id)
         with write_transaction(self._engine) as connection:
-            # Else it is archived already.
-            if (
-                connection.execute(select(JOBS.c.id).where(mine).with_for_update()).first()
-                is not None
-            ):
+            row = connection.execute(select(JOBS.c.id).where(is_job).with_for_update()).first()
+            if row is not None:  # else another deletion has archived it already
                 archive_job_metrics(connection, escape_column(job_id))
                 keep_labels(connection, escape_column(job_id))
-                connection.execute(delete(JOBS).where(mine))
+                connection.execute(delete(JOBS).where(is_job))
 
     def installation(self) -> str:
         """Return the id of the KeepStep installation that owns this database.
@@ -457,10 +465,10 @@ class SqlStore(JobQueries):
     def storage(self) -> str | None:
         """Return the URL of the storage that the jobs use. None if no server has started yet."""
         with read_transaction(self._engine) as connection:
-            found: str | None = connection.execute(
+            url: str | None = connection.execute(
                 select(META.c.value).where(META.c.key == "storage")
             ).scalar()
-        return found
+        return url
 
     def set_storage(self, url: str, before: str | None) -> None:
         """Save the storage that the jobs use.
@@ -470,21 +478,7 @@ class SqlStore(JobQueries):
         with write_transaction(self._engine) as connection:
             upsert(connection, META, [{"key": "storage", "value": url}], ("key",))
             if before is not None:
-                before, url = before.rstrip("/"), url.rstrip("/")
-                there = CHECKPOINTS.c.url.startswith(f"{before}/", autoescape=True)
-                connection.execute(
-                    update(CHECKPOINTS)
-                    .where(there)
-                    .values(url=func.replace(CHECKPOINTS.c.url, f"{before}/", f"{url}/"))
-                )
-                # The JSON that ``rows`` writes.
-                old, new = (
-                    f'"url":{to_json(f"{place}/").decode()[:-1]}' for place in (before, url)
-                )
-                started = JOBS.c.origin.contains(old, autoescape=True)
-                connection.execute(
-                    update(JOBS).where(started).values(origin=func.replace(JOBS.c.origin, old, new))
-                )
+                _rewrite_urls(connection, f"{before.rstrip('/')}/", f"{url.rstrip('/')}/")
 
     def use_ticket(self, ticket_id: str, now: float) -> bool:
         """Mark a login link, a form or a session as used up. Return False if it already was."""
@@ -517,25 +511,25 @@ def _encode_attempt(step: JobUpdate) -> dict[str, Any]:
     """
     if step.attempt is None:
         return {}
-    return require_readable(
-        Attempt, ATTEMPTS, [replace(step.attempt, ranks=()) if step.same_ranks else step.attempt]
-    )[0]
+    attempt = replace(step.attempt, ranks=()) if step.same_ranks else step.attempt
+    (row,) = require_readable(Attempt, ATTEMPTS, [attempt])
+    return row
 
 
 def _save_attempt(
     connection: Connection, attempt: Attempt, columns: dict[str, Any], same_ranks: bool
 ) -> None:
+    """Write an attempt's row. ``same_ranks``: skip its large column of ranks, which is stored."""
     if same_ranks:
         keys = {"its_job": escape_column(attempt.job_id), "its_number": attempt.number}
-        if connection.execute(
-            _UPDATE_ATTEMPT, {name: columns[name] for name in _BESIDES_RANKS} | keys
-        ).rowcount:
+        values = {name: columns[name] for name in _BESIDES_RANKS}
+        if connection.execute(_UPDATE_ATTEMPT, values | keys).rowcount:
             return
-        columns = encode_row(ATTEMPTS, attempt)
+        columns = encode_row(ATTEMPTS, attempt)  # it has no row yet, so the ranks are needed
     upsert(connection, ATTEMPTS, [columns], ("job_id", "number"))
 
 
-def _active_retry(connection: Connection, job: Job) -> Job | None:
+def _find_active_retry(connection: Connection, job: Job) -> Job | None:
     """Return an active retry with the same parent, origin and spec as ``job``.
 
     None if there is none, or ``job`` is not a retry.
@@ -548,12 +542,13 @@ def _active_retry(connection: Connection, job: Job) -> Job | None:
         JOBS.c.origin == columns["origin"],
         JOBS.c.state.in_(OPEN_STATES),
     )
-    found = connection.execute(select(JOBS).where(siblings).order_by(JOBS.c.created_at)).all()
-    retries = (decode_row(Job, JOBS, name_columns(JOBS, columns)) for columns in found)
+    rows = connection.execute(select(JOBS).where(siblings).order_by(JOBS.c.created_at)).all()
+    retries = (decode_row(Job, JOBS, name_columns(JOBS, columns)) for columns in rows)
     return next((retry for retry in retries if retry.spec == job.spec), None)
 
 
 def _refuse_pinned(connection: Connection, job_id: str) -> None:
+    """Raise RefusedError ``checkpoint_pinned`` if a job or one of its members has a pin."""
     is_pinned = CHECKPOINTS.c.pinned_at.is_not(None)
     steps = sorted(
         connection.scalars(
@@ -573,3 +568,20 @@ def _refuse_pinned(connection: Connection, job_id: str) -> None:
         raise RefusedError(
             "checkpoint_pinned", f"its member {member} has a pinned checkpoint; unpin it first"
         )
+
+
+def _rewrite_urls(connection: Connection, old_prefix: str, new_prefix: str) -> None:
+    """Point the URLs of checkpoints, and of the origins of jobs, to a storage's new place."""
+    connection.execute(
+        update(CHECKPOINTS)
+        .where(CHECKPOINTS.c.url.startswith(old_prefix, autoescape=True))
+        .values(url=func.replace(CHECKPOINTS.c.url, old_prefix, new_prefix))
+    )
+    # An origin is JSON, as ``rows`` writes it. Without the closing quote, a prefix matches there.
+    old_json = '"url":' + to_json(old_prefix).decode().removesuffix('"')
+    new_json = '"url":' + to_json(new_prefix).decode().removesuffix('"')
+    connection.execute(
+        update(JOBS)
+        .where(JOBS.c.origin.contains(old_json, autoescape=True))
+        .values(origin=func.replace(JOBS.c.origin, old_json, new_json))
+    )

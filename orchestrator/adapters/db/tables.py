@@ -73,16 +73,17 @@ def _job_id(*, primary_key: bool = False) -> Column[Any]:
 
 
 def _project() -> Column[Any]:
-    # Servers of 0.1 do not write it.
+    # It has a default, because servers of 0.1 do not write it.
     return Column("project", Text, nullable=False, server_default=DEFAULT_PROJECT)
 
 
 def _member_of() -> Column[Any]:
-    # As text, or Alembic sees a difference in SQLite.
+    # The default is SQL text, because otherwise Alembic sees a difference in SQLite.
     return Column("member_of", Text, nullable=False, server_default=text("''"))
 
 
 def _added_json(name: str, default: str) -> Column[Any]:
+    """Return a JSON column that a later release added, with a default for older writers."""
     return Column(name, Text, nullable=False, server_default=default, info={"json": True})
 
 
@@ -366,6 +367,7 @@ NODES = Table(
 
 
 def _gpu_samples(name: str, owner: str) -> Table:
+    """Return a table of GPU samples. ``owner`` is the key column of their node or job."""
     return Table(
         name,
         METADATA,

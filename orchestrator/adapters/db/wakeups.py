@@ -37,6 +37,7 @@ def listen_for_wakeups(engine: Engine, wake: threading.Event) -> AbstractContext
 
 
 def _listen(engine: Engine, wake: threading.Event, stopping: threading.Event) -> None:
+    """Set ``wake`` at each notification from PostgreSQL, and reconnect after errors."""
     while not stopping.is_set():
         try:
             with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:

@@ -28,7 +28,7 @@ class WriteProbe:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._probing = threading.Lock()
+        self._probe_lock = threading.Lock()
         self._probed_at = -math.inf
         self._writable = True
 
@@ -37,12 +37,14 @@ class WriteProbe:
 
         Make a new one if that is older than VALID_S and no other thread is making one.
         """
-        if time.monotonic() - self._probed_at >= VALID_S and self._probing.acquire(blocking=False):
+        if time.monotonic() - self._probed_at >= VALID_S and self._probe_lock.acquire(
+            blocking=False
+        ):
             try:
                 self._writable = self._probe()
                 self._probed_at = time.monotonic()
             finally:
-                self._probing.release()
+                self._probe_lock.release()
         return self._writable
 
     def _probe(self) -> bool:

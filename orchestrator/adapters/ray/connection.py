@@ -106,9 +106,11 @@ class ClusterOutage:
 
     @property
     def progress(self) -> str:
-        return f"{self}; the server keeps reconnecting" + (
-            f" ({self.tries} tries, last error: {self.last_error})" if self.tries else ""
-        )
+        """The outage in words, with the tries to reconnect."""
+        text = f"{self}; the server keeps reconnecting"
+        if self.tries:
+            text += f" ({self.tries} tries, last error: {self.last_error})"
+        return text
 
 
 class RayCluster:
@@ -129,15 +131,15 @@ class RayCluster:
 
         ``wake`` is set when an observed group has news or the connection is back.
         """
-        self._home = home
+        self._provider = home
         self._namespace = namespace
-        self._log = log
+        self._driver_log = log
         self._wake = wake
         self._warm = warm
         self._driver: DriverClient | None = None
         self._outage = ClusterOutage(time.time(), "not connected yet")
         self._opened_at = 0.0  # monotonic
-        self._failures = 0
+        self._failures = 0  # tries to connect since the last stable connection
         self._check_now = threading.Event()
         self._stopping = threading.Event()
 
@@ -207,14 +209,12 @@ class RayCluster:
     def call(self, request: DriverRequest[Response]) -> Response:
         """Run a request in the driver. Raises Unavailable, or what the request raises."""
         driver = self._driver
-        if driver is None:
-            proved_at = self._outage.proved_at
-            raise (
-                Unavailable(str(self._outage))
-                if proved_at is None
-                else ClusterGone(str(self._outage), time.monotonic() - proved_at)
-            )
-        return driver.call(request)
+        if driver is not None:
+            return driver.call(request)
+        proved_at = self._outage.proved_at
+        if proved_at is None:
+            raise Unavailable(str(self._outage))
+        raise ClusterGone(str(self._outage), time.monotonic() - proved_at)
 
     @property
     def problem(self) -> str | None:
@@ -225,11 +225,11 @@ class RayCluster:
 
     def open(self) -> None:
         """Connect, without retries. Raises Unavailable."""
-        address, variables = self._home.open()
+        address, variables = self._provider.open()
         cluster = ClusterAddress(
-            address, variables, self._namespace, dict(self._home.here), self._warm
+            address, variables, self._namespace, dict(self._provider.here), self._warm
         )
-        self._driver = DriverClient(cluster, self._log, self._wake.set, self._check_now.set)
+        self._driver = DriverClient(cluster, self._driver_log, self._wake.set, self._check_now.set)
         self._opened_at = time.monotonic()
 
     def watch(self) -> None:
@@ -250,37 +250,43 @@ class RayCluster:
 
         Return the seconds until the next check.
         """
-        empty_if_large(self._log)
+        empty_if_large(self._driver_log)
         driver = self._driver
         if driver is not None:
-            proof = self._home.gone()
-            why = proof or driver.problem
-            if why is None:
+            proof_of_end = self._provider.gone()
+            problem = proof_of_end or driver.problem
+            if problem is None:
                 try:
-                    self._home.restart_lost_nodes()
+                    self._provider.restart_lost_nodes()
                 except Exception:
                     _log.exception("lost nodes cannot be restarted")
                 return CHECK_INTERVAL_S
-            self._disconnect(driver, why, proved=proof is not None)
-            if self._failures:
-                return RETRY_DELAYS_S[min(self._failures, len(RETRY_DELAYS_S) - 1)]
-        self._failures += 1
+            self._disconnect(driver, problem, proved=proof_of_end is not None)
+            if self._failures:  # the last reconnection did not last, so back off first
+                return self._retry_delay_s
+        return self._reconnect()
+
+    @property
+    def _retry_delay_s(self) -> float:
+        return RETRY_DELAYS_S[min(self._failures, len(RETRY_DELAYS_S) - 1)]
+
+    def _reconnect(self) -> float:
+        """Try once to connect, and return the seconds until the next check."""
+        self._failures += 1  # until the connection has proved stable
         try:
             self.open()
         except Unavailable as error:
             proved_at = self._outage.proved_at
-            if proved_at is None and self._home.gone() is not None:
+            if proved_at is None and self._provider.gone() is not None:
                 proved_at = time.monotonic()
-            last_error = str(error)
             self._outage = replace(
                 self._outage,
                 tries=self._outage.tries + 1,
-                last_error=last_error,
+                last_error=str(error),
                 proved_at=proved_at,
             )
-            pause = RETRY_DELAYS_S[min(self._failures, len(RETRY_DELAYS_S) - 1)]
-            _log.warning("%s; next try in %g s", self._outage.progress, pause)
-            return pause
+            _log.warning("%s; next try in %g s", self._outage.progress, self._retry_delay_s)
+            return self._retry_delay_s
         if self._stopping.is_set():
             self.stop()  # ``stop`` ran before the new driver existed
             return 0.0
@@ -291,10 +297,11 @@ class RayCluster:
         return CHECK_INTERVAL_S
 
     def _disconnect(self, driver: DriverClient, why: str, proved: bool) -> None:
-        self._driver, self._outage = (
-            None,
-            ClusterOutage(time.time(), why, proved_at=time.monotonic() if proved else None),
-        )
+        """End the driver and begin an outage. ``proved``: the cluster has certainly ended."""
+        proved_at = time.monotonic() if proved else None
+        # The outage comes first, or a call in between would use the proof of the previous one.
+        self._outage = ClusterOutage(time.time(), why, proved_at=proved_at)
+        self._driver = None
         driver.end()
         if time.monotonic() - self._opened_at >= STABLE_S:
             self._failures = 0

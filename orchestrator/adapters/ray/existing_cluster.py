@@ -8,7 +8,7 @@ from types import MappingProxyType
 
 from orchestrator.errors import Unavailable
 
-KNOCK_S = 2.0
+CONNECT_TIMEOUT_S = 2.0
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -23,7 +23,7 @@ def check_reachable(address: str) -> None:
     Ray itself would try for a minute, uninterruptibly. Raises Unavailable.
     """
     try:
-        socket.create_connection(split_address(address), timeout=KNOCK_S).close()
+        socket.create_connection(split_address(address), timeout=CONNECT_TIMEOUT_S).close()
     except (OSError, ValueError) as error:  # ValueError: no port in the address
         raise Unavailable(f"ray: cannot connect to {address}: {error}") from error
 
@@ -47,6 +47,7 @@ class ExistingCluster:
         """Do nothing: KeepStep does not manage these nodes."""
 
     def gone(self) -> str | None:
+        """Return a sentence that proves that the cluster has ended, or None without proof."""
         try:
             check_reachable(self._address)
         except Unavailable as error:

@@ -59,12 +59,18 @@ class MonitorClient:
         self._storage = storage
         self._devices = devices
         # By node, time and size of the file.
-        self._files: dict[tuple[str, int, int], Recording | Condition] = {}
-        self._pairs = ThreadPoolExecutor(PAIRS_AT_ONCE, "pair")
+        self._cached_files: dict[tuple[str, int, int], Recording | Condition] = {}
+        self._pair_pool = ThreadPoolExecutor(PAIRS_AT_ONCE, "pair")
 
     def reports(self, memories: Mapping[str, str]) -> dict[str, HealthReport]:
+        """Return each node's newest report, with a warning if its recorded devices are invalid.
+
+        ``memories``: by node name, the saved state from which a new monitor starts.
+        """
         devices = self._read_devices()
-        recordings = {node: one for node, one in devices.items() if isinstance(one, Recording)}
+        recordings = {
+            node: content for node, content in devices.items() if isinstance(content, Recording)
+        }
         reports = self._cluster.call(
             ReadHealthRequest(self._config, self._storage, dict(memories), recordings)
         )
@@ -85,8 +91,8 @@ class MonitorClient:
             with suppress(OSError):  # just deleted
                 info = path.stat()
                 key = (path.stem, info.st_mtime_ns, info.st_size)
-                files[key] = self._files.get(key) or _recording(path)
-        self._files = files
+                files[key] = self._cached_files.get(key) or _load_recording_or_warning(path)
+        self._cached_files = files
         return {node: content for (node, _, _), content in files.items()}
 
     def clear(self, node: str, condition_type: str | None) -> HealthReport:
@@ -103,12 +109,12 @@ class MonitorClient:
             return self._cluster.call(CheckPairRequest(pair, use_gpus=set(pair) <= set(nodes)))
 
         def run(pairs: list[NodePair]) -> list[CheckResult]:
-            return list(self._pairs.map(check_pair, pairs))
+            return list(self._pair_pool.map(check_pair, pairs))
 
         return check_in_pairs(nodes, partners, run, Random())
 
 
-def _recording(path: Path) -> Recording | Condition:
+def _load_recording_or_warning(path: Path) -> Recording | Condition:
     try:
         return load_recording(path)
     except HealthFileError as error:

@@ -48,17 +48,17 @@ def survey_nodes(
     limit_s = CONNECT_S + START_S + CHECKS_S
     command = [sys.executable, "-P", "-m", __name__]
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command, input=order, capture_output=True, text=True, timeout=limit_s, check=False
         )
     except subprocess.TimeoutExpired:
         raise Unavailable(f"ray: no answer within {limit_s:g} s") from None
-    if done.returncode:
+    if process.returncode:
         raise Unavailable(
-            " ".join(done.stdout.split())[:300]
-            or f"ray: the driver ended with exit code {done.returncode}"
+            " ".join(process.stdout.split())[:300]
+            or f"ray: the driver ended with exit code {process.returncode}"
         )
-    return [(name, Finding(**finding)) for name, finding in json.loads(done.stdout)]
+    return [(name, Finding(**finding)) for name, finding in json.loads(process.stdout)]
 
 
 class NodeSurvey:
@@ -76,42 +76,42 @@ class NodeSurvey:
         self._versions = local_versions()
         inspector: Any = ray.remote(num_cpus=0, max_concurrency=AT_ONCE)(Inspector)
         self._actors = {
-            n.id: inspector.options(
-                scheduling_strategy=NodeAffinitySchedulingStrategy(n.id, soft=False)
+            node.id: inspector.options(
+                scheduling_strategy=NodeAffinitySchedulingStrategy(node.id, soft=False)
             ).remote()
-            for n in nodes
+            for node in nodes
         }
         self._deadline = time.monotonic() + START_S
         self._ports: dict[str, list[int]] = {}
 
     def run(self) -> list[tuple[str, Finding]]:
-        for node, call in [
-            (node, self._actors[node.id].listen.remote(node.address)) for node in self._nodes
-        ]:
+        """Run all checks, and return each finding with the name of its node."""
+        # First, all nodes open some ports. One that does not answer is left out of the checks.
+        listen_calls = [self._actors[node.id].listen.remote(node.address) for node in self._nodes]
+        for node, call in zip(self._nodes, listen_calls, strict=True):
             with suppress(AdmissionError):
-                self._ports[node.id] = self._get(call)
+                self._ports[node.id] = self._await_answer(call)
         self._deadline = time.monotonic() + CHECKS_S
         answering = [node for node in self._nodes if node.id in self._ports]
+        neighbors = [*answering[1:], *answering[:1]]  # the next in a ring
         head = next((node for node in answering if node.head), None)
+        report = [(node.name, SILENT) for node in self._nodes if node.id not in self._ports]
         with ThreadPoolExecutor(AT_ONCE) as pool:
-            results = pool.map(
-                partial(self._examine, head), answering, [*answering[1:], *answering[:1]]
-            )
-            found = [
-                (node.name, finding)
-                for node, findings in zip(answering, results, strict=True)
-                for finding in findings
-            ]
-        return [(node.name, SILENT) for node in self._nodes if node.id not in self._ports] + found
+            results = pool.map(partial(self._examine, head), answering, neighbors)
+            for node, findings in zip(answering, results, strict=True):
+                report += [(node.name, finding) for finding in findings]
+        return report
 
     def _examine(self, head: Node | None, node: Node, neighbor: Node) -> list[Finding]:
         try:
-            local = self._get(self._actors[node.id].examine.remote(self._versions, node.gpus))
+            local_findings = self._await_answer(
+                self._actors[node.id].examine.remote(self._versions, node.gpus)
+            )
         except AdmissionError:
             return [SILENT]
         return [
-            # The others are about training.
-            *(finding for finding in local if node.cpus > 0 or finding.name == "versions"),
+            # The other local checks are about training, which a node without CPUs does not do.
+            *(finding for finding in local_findings if node.cpus > 0 or finding.name == "versions"),
             run_check("clock", self._check_clock, node),
             run_check("storage", self._check_storage, node),
             run_check("ports", self._check_ports, node, head or neighbor, neighbor),
@@ -120,14 +120,16 @@ class NodeSurvey:
     def _check_clock(self, node: Node) -> str:
         sent_at = time.time()
         return check_clock(
-            sent_at, self._get(self._actors[node.id].read_clock.remote()), time.time()
+            sent_at, self._await_answer(self._actors[node.id].read_clock.remote()), time.time()
         )
 
     def _check_storage(self, node: Node) -> str:
+        """Return a sentence if the node shares the server's storage. Else raise AdmissionError."""
         url = self._storage
         try:
             why = challenge_node(
-                url, lambda nonce: self._get(self._actors[node.id].respond.remote(url, nonce))
+                url,
+                lambda nonce: self._await_answer(self._actors[node.id].respond.remote(url, nonce)),
             )
         except StorageUnusable as error:
             raise AdmissionError(
@@ -140,16 +142,16 @@ class NodeSurvey:
 
     def _check_ports(self, node: Node, head: Node, neighbor: Node) -> str:
         for source, target in ((node, head), (head, node), (neighbor, node)):
-            found = self._get(
+            finding = self._await_answer(
                 self._actors[source.id].connect.remote(
                     target.address, self._ports[target.id], source.name
                 )
             )
-            if not found.ok:
-                raise AdmissionError(found.detail, found.remedy)
+            if not finding.ok:
+                raise AdmissionError(finding.detail, finding.remedy)
         return "open in both directions"
 
-    def _get(self, call: Any) -> Any:
+    def _await_answer(self, call: Any) -> Any:
         import ray
 
         try:
@@ -170,6 +172,7 @@ def _survey(address: str, variables: Mapping[str, str], storage: str) -> list[tu
 
 
 def main() -> None:
+    """Survey the cluster that standard input names, and print the findings as JSON, or an error."""
     answers = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)  # Ray prints to stdout
     try:

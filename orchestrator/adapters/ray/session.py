@@ -118,12 +118,12 @@ def connect(address: str, variables: Mapping[str, str], namespace: str = "keepst
     # Keeps the output of nodes and workers out of the driver's log.
     worker._worker_logs_enabled = False
     # By default, Ray's workers import modules from this process's current folder first.
-    no_folder = JobConfig(_client_job=True)
+    job_config = JobConfig(_client_job=True)
     join = partial(
         ray.init,
         address=address,
         namespace=namespace,
-        job_config=no_folder,
+        job_config=job_config,
         log_to_driver=False,
         logging_level="error",
     )
@@ -131,26 +131,28 @@ def connect(address: str, variables: Mapping[str, str], namespace: str = "keepst
 
 
 def call_with_timeout(
-    call: Callable[[], T], limit_s: float = CALL_S, hopeful: Callable[[], None] = lambda: None
+    call: Callable[[], T],
+    limit_s: float = CALL_S,
+    check_while_waiting: Callable[[], None] = lambda: None,
 ) -> T:
     """Return or raise what ``call`` does.
 
     Raises Unavailable after ``limit_s`` seconds, while the call keeps running. Until then,
-    ``hopeful`` is called every KNOCKS_S seconds and may raise to stop waiting.
+    ``check_while_waiting`` is called every KNOCKS_S seconds and may raise to stop waiting.
     """
     try:
-        answering = _calls.begin(call, wait_s=limit_s)
+        future = _calls.begin(call, wait_s=limit_s)
     except TimeoutError as error:
         raise Unavailable(f"ray: {error}") from None
     deadline = time.monotonic() + limit_s
-    while not wait([answering], min(KNOCKS_S, max(0.0, deadline - time.monotonic()))).done:
+    while not wait([future], min(KNOCKS_S, max(0.0, deadline - time.monotonic()))).done:
         if time.monotonic() >= deadline:
             raise Unavailable(f"ray: no answer within {limit_s:g} s")
-        hopeful()
-    problem = answering.exception()
+        check_while_waiting()
+    problem = future.exception()
     if problem is not None:
         raise _translate_error(problem) from problem
-    return answering.result()
+    return future.result()
 
 
 def _translate_error(error: BaseException) -> BaseException:
@@ -173,7 +175,5 @@ def _translate_error(error: BaseException) -> BaseException:
 
 
 def is_other_cluster(error: BaseException) -> bool:
-    """Return whether ``error`` means that a different cluster now runs at this process's
-    address.
-    """
+    """Return whether ``error`` means that another cluster now runs at this process's address."""
     return "WrongClusterID" in str(error)

@@ -25,11 +25,10 @@ _HOST_MISMATCHES = (62, 64)  # X509_V_ERR_HOSTNAME_MISMATCH, X509_V_ERR_IP_ADDRE
 def prepare_process(
     head: str | None, own_address: str | None = None, pem_path: Path | None = None
 ) -> None:
-    """Give this process a certificate if it needs one, and compare with the ``head`` (host:port).
+    """Give this process a certificate if it needs one, and check that the head's TLS fits ours.
 
-    Call this before Ray is imported.
-
-    ``pem_path``: a file for the certificate, if child processes need it too. Raises Unavailable.
+    Call this before Ray is imported. ``head``: host:port, or None on the head itself. ``pem_path``:
+    a file for the certificate, if child processes need it too. Raises Unavailable.
     """
     if not ray_tls.needs_certificate():
         if head and not ray_tls.is_enabled():
@@ -84,10 +83,9 @@ def _read_strong_token() -> str:
 
 
 def _check_head_has_no_tls(address: str) -> None:
-    if isinstance(
-        _try_handshake(address, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)),
-        ssl.SSLCertVerificationError,
-    ):
+    # This context trusts no authority, so any certificate fails its verification.
+    error = _try_handshake(address, ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    if isinstance(error, ssl.SSLCertVerificationError):
         raise Unavailable(f"ray: the head at {address} uses TLS. Set RAY_USE_TLS=1 here too")
 
 
@@ -117,12 +115,14 @@ def _check_head_certificate(address: str, pem_path: Path) -> None:
 
 
 def _is_plain_answer(error: OSError | None) -> bool:
+    """Return whether a handshake failed because the other side does not speak TLS."""
     return isinstance(error, ssl.SSLError | ConnectionResetError) and not isinstance(
         error, ssl.SSLCertVerificationError
     )
 
 
 def _try_handshake(address: str, context: ssl.SSLContext) -> OSError | None:
+    """Try a TLS handshake with host:port, and return its error, or None if it worked."""
     host, port = split_address(address)
     context.set_alpn_protocols(["h2"])
     try:

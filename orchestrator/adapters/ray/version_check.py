@@ -24,7 +24,7 @@ def find_version_mismatch(address: str) -> str | None:
     """
     command = [sys.executable, "-P", "-m", __name__, address]
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command,
             stdin=subprocess.DEVNULL,
             capture_output=True,
@@ -34,12 +34,15 @@ def find_version_mismatch(address: str) -> str | None:
         )
     except subprocess.TimeoutExpired:
         raise Unavailable(f"ray: no answer within {LIMIT_S:g} s") from None
-    if done.returncode == 0:
+    if process.returncode == 0:
         return None
-    versions = [f"Ray {ray} on Python {python}" for ray, python in _VERSIONS.findall(done.stdout)]
+    versions = [
+        f"Ray {ray} on Python {python}" for ray, python in _VERSIONS.findall(process.stdout)
+    ]
     if len(versions) != 2:
-        raise Unavailable(" ".join((done.stdout or done.stderr).split())[-300:])
-    return f"{address} runs {versions[0]}, but this machine has {versions[1]}"
+        raise Unavailable(" ".join((process.stdout or process.stderr).split())[-300:])
+    theirs, ours = versions
+    return f"{address} runs {theirs}, but this machine has {ours}"
 
 
 if __name__ == "__main__":

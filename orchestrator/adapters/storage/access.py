@@ -6,6 +6,7 @@ The folder around them may hold other people's files.
 from __future__ import annotations
 
 import os
+import stat
 from contextlib import suppress
 from pathlib import Path
 
@@ -48,6 +49,7 @@ def restrict_storage(url: str) -> None:
 
 
 def _is_passage(folder: Path) -> bool:
+    """Return whether a folder has exactly the mode that ``open_passages`` gives it."""
     return (
         folder.name in PASSAGES
         and folder.stat().st_mode == restricted_mode(folder) | PASSAGES[folder.name]
@@ -69,13 +71,17 @@ def open_passages(url: str) -> None:
         raise PermissionError(obstacle)
     for name, mode in PASSAGES.items():
         ensure_mode(home / name, restricted_mode(home / name) | mode)
-    ensure_mode(home, home.stat().st_mode | 0o001)
+    ensure_mode(home, home.stat().st_mode | stat.S_IXOTH)
 
 
 def _find_obstacle(folder: Path, content: str, remedy: str) -> str | None:
-    for above in reversed(folder.resolve().parents):
-        if above.exists() and not above.stat().st_mode & 0o001:
-            return f"other users cannot enter {above}, which holds {content}; {remedy}"
+    """Return a message if other users cannot enter some folder above ``folder``, else None.
+
+    ``content`` says what the folder holds.
+    """
+    for parent in reversed(folder.resolve().parents):
+        if parent.exists() and not parent.stat().st_mode & stat.S_IXOTH:
+            return f"other users cannot enter {parent}, which holds {content}; {remedy}"
     return None
 
 
@@ -88,7 +94,9 @@ def inspect_isolation(url: str) -> IsolationSupport:
     obstacles = {_find_obstacle(folder, "Python or KeepStep", MOVE_CODE) for folder in CODE_FOLDERS}
     if home is not None:
         obstacles.add(_find_obstacle(home, "the storage", MOVE_STORAGE))
-    return IsolationSupport(os.geteuid() == 0, home is None, tuple(sorted(filter(None, obstacles))))
+    is_root = os.geteuid() == 0
+    is_storage_remote = home is None
+    return IsolationSupport(is_root, is_storage_remote, tuple(sorted(filter(None, obstacles))))
 
 
 def share_by_name(url: str) -> None:
@@ -96,7 +104,8 @@ def share_by_name(url: str) -> None:
     top = local_path(url)
     if top is not None and top.exists():
         for path in (top, *top.rglob("*")):
-            ensure_mode(path, path.stat().st_mode | (0o005 if path.is_dir() else 0o004))
+            rights = stat.S_IROTH | stat.S_IXOTH if path.is_dir() else stat.S_IROTH
+            ensure_mode(path, path.stat().st_mode | rights)
 
 
 def find_access_problem(url: str) -> tuple[str, str] | None:
@@ -105,20 +114,28 @@ def find_access_problem(url: str) -> tuple[str, str] | None:
     None if they cannot.
     """
     home = local_path(url)
-    return None if home is None else _find_write_exposure(home) or _find_read_exposure(home)
+    if home is None:
+        return None
+    return _find_write_exposure(home) or _find_read_exposure(home)
 
 
 def _find_write_exposure(home: Path) -> tuple[str, str] | None:
-    if not home.is_dir() or not home.stat().st_mode & 0o002 or not is_accessible(home, WORLD):
+    """Return the problem and its remedy if every user can write to the storage, else None."""
+    if (
+        not home.is_dir()
+        or not home.stat().st_mode & stat.S_IWOTH
+        or not is_accessible(home, WORLD)
+    ):
         return None
-    own = f"set KEEPSTEP_STORAGE={home / 'keepstep'}, which KeepStep creates with private access"
+    move = f"set KEEPSTEP_STORAGE={home / 'keepstep'}, which KeepStep creates with private access"
     return (
         f"every user of this machine can write to {home}, and so change the code of jobs",
-        f"run `chmod o-w {home}`, or {own}",
+        f"run `chmod o-w {home}`, or {move}",
     )
 
 
 def _find_read_exposure(home: Path) -> tuple[str, str] | None:
+    """Return the problem and its remedy if every user can read one of our folders, else None."""
     for folder in (home / name for name in FOLDERS):
         if folder.is_dir() and is_accessible(folder, WORLD) and not _is_passage(folder):
             return f"every user of this machine can read {folder}", f"run `chmod o= {folder}`"

@@ -45,7 +45,7 @@ class BundleStore:
         self._fs, self._root = fsspec.url_to_fs(root, use_listings_cache=False)
         self._folder = open_folder(root)
         # Keeps ``remove_older`` from removing a bundle that is being renewed.
-        self._changing = threading.Lock()
+        self._change_lock = threading.Lock()
 
     def exists(self, sha: str) -> bool:
         return SHA256.fullmatch(sha) is not None and bool(
@@ -60,9 +60,9 @@ class BundleStore:
         if self._is_older(sha, time.time() - YOUNG_S):
             target = f"{self._root}/{_file_name(sha)}"
             try:
-                with self._changing:
-                    # Object stores have no other way to change the time.
-                    self._write(target, lambda part: self._fs.cp_file(target, part))
+                with self._change_lock:
+                    # Copy it onto itself: object stores have no other way to change its time.
+                    self._write_atomically(target, lambda part: self._fs.cp_file(target, part))
             except FileNotFoundError:  # removed meanwhile
                 pass
             except OSError as error:
@@ -79,10 +79,10 @@ class BundleStore:
 
         Raises BadBundleError, BundleTooLargeError, OSError.
         """
-        found = hash_bundle(file)
-        if found != sha:
+        actual_sha = hash_bundle(file)
+        if actual_sha != sha:
             raise BadBundleError(
-                f"the uploaded data has sha256 {found}, not {sha}; upload the bundle again"
+                f"the uploaded data has sha256 {actual_sha}, not {sha}; upload the bundle again"
             )
         zip_check.check_zip(file)
         self.store(sha, file)
@@ -90,7 +90,7 @@ class BundleStore:
     def store(self, sha: str, file: Path) -> None:
         """Like ``put``, for a bundle that the caller has hashed and checked."""
         if not self.renew(sha):
-            self._write(
+            self._write_atomically(
                 f"{self._root}/{_file_name(sha)}", lambda part: self._fs.put_file(str(file), part)
             )
 
@@ -106,39 +106,34 @@ class BundleStore:
             return None
 
     def older_than(self, moment: float) -> set[str]:
-        """Return the sha256 of bundles that were last stored or renewed before ``moment`` (Unix
-        seconds).
+        """Return the sha256 of the bundles that were last stored or renewed before a Unix time.
 
         Raises OSError.
         """
-        return {
-            sha
-            for name in self._names()
-            if self._is_older(sha := name.removesuffix(".zip"), moment)
-        }
+        hashes = (name.removesuffix(".zip") for name in self._list_names())
+        return {sha for sha in hashes if self._is_older(sha, moment)}
 
     def remove_older(self, sha: str, moment: float) -> bool:
         """Remove a bundle unless it was stored or renewed since ``moment``.
 
         Return whether it was removed. Raises OSError.
         """
-        with self._changing:
+        with self._change_lock:
             if not self._is_older(sha, moment):
                 return False
             self._fs.rm_file(f"{self._root}/{_file_name(sha)}")
             return True
 
     def remove_parts(self, moment: float) -> None:
-        """Remove partial files that have not grown since ``moment``, because their server was
-        killed.
+        """Remove partial files that have not grown since the Unix time ``moment``.
 
-        Raises OSError.
+        Killed servers leave them behind. Raises OSError.
         """
-        for name in self._names():
+        for name in self._list_names():
             if PART.fullmatch(name) is not None and self._was_written_before(name, moment):
                 self._fs.rm_file(f"{self._root}/{name}")
 
-    def _names(self) -> list[str]:
+    def _list_names(self) -> list[str]:
         if not self._fs.exists(self._root):
             return []
         return [str(path).rpartition("/")[2] for path in self._fs.ls(self._root, detail=False)]
@@ -155,10 +150,8 @@ class BundleStore:
             # Removed, or in storage without times, which keeps all bundles.
             return False
 
-    def _write(self, target: str, write: Callable[[str], object]) -> None:
-        """Write a partial file, then rename it to ``target``, so that readers never see half a
-        bundle.
-        """
+    def _write_atomically(self, target: str, write: Callable[[str], object]) -> None:
+        """Let ``write`` fill a partial file, then rename it, so no reader sees half a bundle."""
         self._require_home()
         part = f"{target}.part-{uuid.uuid4().hex}"
         try:

@@ -40,14 +40,14 @@ class StoredCheckpoints:
         self._require_home = require_home
         self._changes = BoundedExecutor(READERS)
         self._verifications = BoundedExecutor(READERS)  # separate, because each takes minutes
-        self._trials = BoundedExecutor(READERS)  # separate, because every submit needs one
+        self._submit_checks = BoundedExecutor(READERS)  # separate, because every submit needs one
         # Separate, because the control loop needs them when jobs end.
         self._listings = BoundedExecutor(READERS)
         self._cleanups = BoundedExecutor()
 
     def unusable(self, url: str) -> str | None:
         """Return why ``url`` cannot be used as storage, with the remedy; None: no problem found."""
-        return self._answer(lambda: find_url_problem(url), self._trials)
+        return self._call_storage(lambda: find_url_problem(url), self._submit_checks)
 
     def inspect(self, url: str, world_size: int | None, user: FileUser | None) -> int:
         """Return the step of the checkpoint at ``url``.
@@ -56,7 +56,7 @@ class StoredCheckpoints:
         does not suit ``world_size`` ranks. ``user``: whose rights to use; None: the server's.
         """
 
-        def look() -> int | None:
+        def read_step() -> int | None:
             if local_path(url) is None and (problem := find_url_problem(url)):
                 raise StateError(problem)
             try:
@@ -74,7 +74,7 @@ class StoredCheckpoints:
                     f"the server may not read it ({error}); give the server and the nodes access"
                 ) from error
 
-        step = self._answer(look, self._trials, damage=ValueError)
+        step = self._call_storage(read_step, self._submit_checks, damage=ValueError)
         if step is None:
             raise FileNotFoundError(url)
         return step
@@ -84,54 +84,54 @@ class StoredCheckpoints:
 
         Return the problem as a sentence; None: the checkpoint is intact.
         """
-        problem = self._answer(
+        problem = self._call_storage(
             lambda: catalog.verify_checkpoint(url, scan=True), self._verifications
         )
-        # Its bytes could not be read, so they may be valid.
+        # Any other problem means that its bytes could not be read, so they may be valid.
         if problem is not None and problem.why is not RestoreRejection.DAMAGED:
             raise Unavailable(f"{url}: {problem}")
         return problem.text if problem is not None else None
 
     def listed(self, url: str, *, expected: bool) -> dict[str, CheckpointRecord | None]:
-        """Return the committed checkpoints in a job's folder by URL; None instead of a record: the
-        manifest is unreadable.
+        """Return the record of each committed checkpoint in a job's folder, by URL.
 
-        ``expected``:
-        raise Unavailable if the folder is not mounted.
+        A record is None if its manifest is unreadable. ``expected``: the job is known to have
+        checkpoints, so raise Unavailable if the folder looks unmounted.
         """
 
-        def look() -> dict[str, CheckpointRecord | None]:
-            # Otherwise, forged manifests could hold a reader for days.
+        def read_records() -> dict[str, CheckpointRecord | None]:
+            # Without a deadline, forged manifests could hold a reader for days.
             deadline = time.monotonic() + LISTING_S
             records = {
-                found.url: found.record
-                for found in catalog.list_checkpoints(url, scan=True, deadline=deadline)
-                if found.manifest
+                checkpoint.url: checkpoint.record
+                for checkpoint in catalog.list_checkpoints(url, scan=True, deadline=deadline)
+                if checkpoint.manifest
             }
             if not records and not catalog.has_ever_committed(url):
                 require_mounted(url, is_claimed=expected)
             return records
 
-        return self._answer(look, self._listings, limit_s=LISTING_S)
+        return self._call_storage(read_records, self._listings, limit_s=LISTING_S)
 
     def pin(self, url: str) -> bool:
         """Protect a checkpoint from retention.
 
         Return False if it no longer exists. Raises ValueError if a link has replaced it.
         """
-        return self._answer(lambda: catalog.pin_checkpoint(url), damage=ValueError)
+        return self._call_storage(lambda: catalog.pin_checkpoint(url), damage=ValueError)
 
     def unpin(self, url: str) -> None:
         """Undo ``pin``. Raises the same errors."""
-        self._answer(lambda: catalog.unpin_checkpoint(url), damage=ValueError)
+        self._call_storage(lambda: catalog.unpin_checkpoint(url), damage=ValueError)
 
     def archive(self, url: str) -> ArchiveStream:
         """Return a checkpoint as a tar. Raises ValueError if its manifest is unreadable."""
-        held: list[int] = []
-        size, chunks = self._answer(
-            lambda: archives.stream_archive(url, held.append), damage=ValueError
+        # The archive reports here how many bytes of memory its list of files holds.
+        memory_sizes: list[int] = []
+        size, chunks = self._call_storage(
+            lambda: archives.stream_archive(url, memory_sizes.append), damage=ValueError
         )
-        return ArchiveStream(size, _translate_state_errors(chunks), sum(held))
+        return ArchiveStream(size, _translate_state_errors(chunks), sum(memory_sizes))
 
     def discard_bases(self, url: str, last_attempt: int) -> None:
         """Remove a job's base checkpoints in the background.
@@ -144,27 +144,29 @@ class StoredCheckpoints:
     def remove_folder(self, url: str) -> None:
         """Remove a job's folder with its checkpoints, logs and working directory, if it exists."""
 
-        def left() -> bool:
+        def remove() -> bool:
             folder = open_folder(url)
             if not folder.exists():
-                self._require_home()  # or the real folder would stay forever
+                # If the storage is only unmounted, the real folder would stay forever.
+                self._require_home()
             folder.remove_all()
-            return folder.exists()
+            return not folder.exists()
 
-        if self._answer(left):
+        is_gone = self._call_storage(remove)
+        if not is_gone:
             raise Unavailable(
                 f"storage: some files in {url} cannot be removed, "
                 "because they are in use or protected"
             )
 
-    def _answer(
+    def _call_storage(
         self,
         ask: Callable[[], T],
         calls: BoundedExecutor | None = None,
         damage: type[Exception] = Unavailable,
         limit_s: float | None = None,
     ) -> T:
-        """Call ``ask``.
+        """Run ``ask`` in a thread of ``calls``, by default the pool for changes.
 
         Raises Unavailable if storage does not answer, ``damage`` if it holds something that
         KeepStep did not write.

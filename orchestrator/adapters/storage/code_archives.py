@@ -48,14 +48,10 @@ class StagedBundle:
         """Return the name of a file with the size and checksum of ``content``."""
         wanted = (len(content), zlib.crc32(content))
         with open_bundle(self.path) as bundle:
-            return next(
-                (
-                    entry.filename
-                    for entry in bundle.infolist()
-                    if (entry.file_size, entry.CRC) == wanted
-                ),
-                None,
-            )
+            for entry in bundle.infolist():
+                if (entry.file_size, entry.CRC) == wanted:
+                    return entry.filename
+        return None
 
 
 def stage_bundle(upload: IO[bytes], target: IO[bytes]) -> StagedBundle:
@@ -100,10 +96,12 @@ class _MeteredReader:
 
 
 def _convert_tar(upload: IO[bytes], target: IO[bytes]) -> None:
+    """Rewrite a tar.gz as a zip in ``target``. Raises BadBundleError."""
     try:
         with gzip.GzipFile(fileobj=upload, mode="rb") as unpacked:
             _copy_entries(_MeteredReader(unpacked), target)
-            padding = unpacked.read(MIB)  # gzip verifies its checksum only at the end
+            # Read to the end, where gzip verifies its checksum. Only zeros may follow the entries.
+            padding = unpacked.read(MIB)
             if any(padding) or unpacked.read(1):
                 raise tarfile.ReadError("data follows its last entry")
     except (
@@ -118,6 +116,7 @@ def _convert_tar(upload: IO[bytes], target: IO[bytes]) -> None:
 
 
 def _copy_entries(reader: _MeteredReader, target: IO[bytes]) -> None:
+    """Stream the entries of a tar into a new zip, within the limits for bundles."""
     total_bytes = 0
     directory_bytes = 0
     # tarfile takes a damaged header for the end. Without reading ahead, it leaves the rest for our
@@ -129,7 +128,7 @@ def _copy_entries(reader: _MeteredReader, target: IO[bytes]) -> None:
         zipfile.ZipFile(target, "w") as bundle,
     ):
         for count, member in enumerate(iter(tar.next, None), start=1):
-            # Or it would keep all headers in memory.
+            # Otherwise tarfile would keep all headers in memory.
             tar.members.clear()  # type: ignore[attr-defined]
             if member.size < 0 or len(tar.pax_headers or ()) > MAX_GLOBAL_HEADERS:
                 raise tarfile.ReadError("a header is invalid")
@@ -152,13 +151,14 @@ def _copy_entries(reader: _MeteredReader, target: IO[bytes]) -> None:
 
 
 def _copy_entry(tar: tarfile.TarFile, member: tarfile.TarInfo, bundle: zipfile.ZipFile) -> None:
+    """Add a file or folder of a tar to a zip, with a fixed time and mode. Refuse anything else."""
     name = member.name.removeprefix("./")
     if member.isdir() and name == ".":
         return
     zip_check.check_name(name, name)
     if member.isdir():
         folder = zipfile.ZipInfo(f"{name}/", EPOCH)
-        folder.external_attr = (stat.S_IFDIR | 0o755) << 16
+        folder.external_attr = (stat.S_IFDIR | 0o755) << 16  # where a zip keeps the Unix mode
         bundle.writestr(folder, b"")
         return
     if member.islnk():

@@ -21,16 +21,17 @@ def require_home(store: SqlStore, url: str) -> None:
 
     Raises SettingsError if active jobs have their files in other storage than ``url``.
     """
-    known = store.storage()
-    if known is None:
-        _adopt(store, url)
-    elif known != url:
-        _change(store, known, url)
+    recorded_url = store.storage()
+    if recorded_url is None:
+        _adopt_storage(store, url)
+    elif recorded_url != url:
+        _switch_storage(store, recorded_url, url)
 
 
 def require_files(store: SqlStore, url: str) -> None:
-    """Like ``require_home``, but also if the URL is the same: an unmounted share would look as if
-    all jobs were deleted.
+    """Like ``require_home``, but also require the marker if the URL is the same.
+
+    An unmounted share would look as if all jobs were deleted.
     """
     mark = store.installation()
     if store.storage() == url and not _still_has_marker(url, mark):
@@ -51,7 +52,7 @@ def require_marker(store: SqlStore, url: str) -> None:
         )
 
 
-def _adopt(store: SqlStore, url: str) -> None:
+def _adopt_storage(store: SqlStore, url: str) -> None:
     """Mark ``url`` as this database's storage. If it is unavailable, the next start tries again."""
     try:
         open_folder(url).child(MARKS).write(store.installation(), [])
@@ -60,10 +61,14 @@ def _adopt(store: SqlStore, url: str) -> None:
             "storage: cannot write a marker file to %s; the next start tries again: %s", url, error
         )
     else:
-        store.set_storage(url, None)
+        store.set_storage(url, before=None)
 
 
-def _change(store: SqlStore, known: str, url: str) -> None:
+def _switch_storage(store: SqlStore, old_url: str, url: str) -> None:
+    """Record ``url`` as the storage in place of ``old_url``.
+
+    Raises SettingsError if the files did not move there, and active jobs need them.
+    """
     mark = store.installation()
     try:
         marked = _has_marker(url, mark)
@@ -72,16 +77,18 @@ def _change(store: SqlStore, known: str, url: str) -> None:
             f"storage: cannot check whether {url} holds the files of this database's jobs: {error}"
         ) from error
     if marked:
-        store.set_storage(url, None if _still_has_marker(known, mark) else known)
+        were_files_moved = not _still_has_marker(old_url, mark)
+        store.set_storage(url, before=old_url if were_files_moved else None)
         return
-    if store.open_jobs()[0] or store.sets.open():
+    open_jobs, _ = store.open_jobs()
+    if open_jobs or store.sets.open():
         raise SettingsError(
-            f"storage: active jobs have their files in {known}, not in {url}; "
-            f"set KEEPSTEP_STORAGE={known}, or move all its files to {url}, "
+            f"storage: active jobs have their files in {old_url}, not in {url}; "
+            f"set KEEPSTEP_STORAGE={old_url}, or move all its files to {url}, "
             f"or create an empty file {url}/{MARKS}/{mark} to continue without them"
         )
-    _log.warning("storage: files of ended jobs are in %s, which this server does not use", known)
-    _adopt(store, url)
+    _log.warning("storage: files of ended jobs are in %s, which this server does not use", old_url)
+    _adopt_storage(store, url)
 
 
 def _has_marker(url: str, mark: str) -> bool:

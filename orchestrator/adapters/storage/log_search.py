@@ -65,86 +65,94 @@ def search_logs(
     Raises OSError.
     """
     lines: list[MatchedLine] = []
-    read = 0
+    bytes_read = 0
     deadline = time.monotonic() + MAX_S
-    for item in _scan(logs, text.lower(), rank, generation):
-        if (
-            read > MAX_BYTES
-            or time.monotonic() > deadline
-            or (isinstance(item, MatchedLine) and len(lines) == limit)
-        ):
+    for item in _scan_logs(logs, text.lower(), rank, generation):
+        if bytes_read > MAX_BYTES or time.monotonic() > deadline:
             return LogSearchResult(lines, complete=False)
-        if isinstance(item, MatchedLine):
-            lines.append(item)
+        if isinstance(item, int):
+            bytes_read += item
+        elif len(lines) == limit:
+            return LogSearchResult(lines, complete=False)
         else:
-            read += item
+            lines.append(item)
     return LogSearchResult(lines, complete=True)
 
 
-def _scan(
-    logs: LogStore, text: str, rank: int | None, generation: int | None
+def _scan_logs(
+    logs: LogStore, text: str, only_rank: int | None, only_generation: int | None
 ) -> Iterator[MatchedLine | int]:
-    """Yield matching lines, and the number of bytes after each access to storage."""
-    for pair in reversed(logs.generations()):
-        if generation not in (None, pair[1]):
+    """Yield the lines that contain ``text``, newest generation first, with ranks taking turns.
+
+    After each access to storage, also yield the number of bytes read, so that the caller can stop.
+    """
+    for attempt, generation in reversed(logs.generations()):
+        if only_generation not in (None, generation):
             continue
-        ranks = logs.ranks(*pair, rank)
-        yield 0
+        ranks = logs.ranks(attempt, generation, only_rank)
+        yield 0  # the listing took time too
         # Without a text, the first few bytes fill the answer.
-        share = (ROUND_BYTES if text else LARGEST_BLOCK) // max(1, len(ranks))
-        block = min(max(SMALLEST_BLOCK, share), LARGEST_BLOCK)
-        turns = deque((number, _matches(parts, text, block)) for number, parts in ranks.items())
+        bytes_per_rank = (ROUND_BYTES if text else LARGEST_BLOCK) // max(1, len(ranks))
+        block_bytes = min(max(SMALLEST_BLOCK, bytes_per_rank), LARGEST_BLOCK)
+        turns = deque((rank, _scan_rank(parts, text, block_bytes)) for rank, parts in ranks.items())
         while turns:
-            number, matches = turns.popleft()
-            item = next(matches, None)
-            if item is not None:
-                turns.append((number, matches))
-                yield item if isinstance(item, int) else MatchedLine(*pair, number, *item)
+            rank, scan = turns.popleft()
+            item = next(scan, None)
+            if item is None:  # this rank's log is exhausted
+                continue
+            turns.append((rank, scan))
+            if isinstance(item, int):
+                yield item
+            else:
+                line, printed_at = item
+                yield MatchedLine(attempt, generation, rank, line, printed_at)
 
 
-def _matches(parts: Sequence[LogFile], text: str, block: int) -> Iterator[tuple[str, int] | int]:
-    start = log_size(parts)
-    for data in _whole_lines(parts, block):
-        start -= len(data)
-        if data and text in data.decode("utf-8", "replace").lower():
-            lines = io.BytesIO(data).readlines()
-            for raw, at in reversed(
-                [
-                    *zip(
-                        lines,
-                        read_line_times(
-                            parts, [start + end for end in accumulate(map(len, lines))]
-                        ),
-                        strict=True,
-                    )
-                ]
-            ):
-                line = raw.decode("utf-8", "replace")
-                if (
-                    text in line.lower()
-                    and (index := (line := render_line(line).rstrip("\r\n")).lower().find(text))
-                    >= 0
-                ):
-                    yield _excerpt(line, index), at
-        yield len(data)
+def _scan_rank(
+    parts: Sequence[LogFile], text: str, block_bytes: int
+) -> Iterator[tuple[str, int] | int]:
+    """Yield a rank's lines that contain the lowercase ``text``, newest first, with their times.
+
+    After each block, also yield its size in bytes.
+    """
+    block_start = log_size(parts)
+    for block in _read_whole_lines_backward(parts, block_bytes):
+        block_start -= len(block)
+        if block and text in block.decode("utf-8", "replace").lower():
+            raw_lines = io.BytesIO(block).readlines()
+            line_ends = [block_start + end for end in accumulate(map(len, raw_lines))]
+            timed_lines = list(zip(raw_lines, read_line_times(parts, line_ends), strict=True))
+            for raw_line, printed_at in reversed(timed_lines):
+                line = raw_line.decode("utf-8", "replace")
+                if text not in line.lower():
+                    continue
+                # Search again in what a terminal shows: a progress bar may overwrite the match.
+                shown = render_line(line).rstrip("\r\n")
+                index = shown.lower().find(text)
+                if index >= 0:
+                    yield _excerpt(shown, index), printed_at
+        yield len(block)
 
 
-def _whole_lines(parts: Sequence[LogFile], length: int) -> Iterator[bytes]:
+def _read_whole_lines_backward(parts: Sequence[LogFile], length: int) -> Iterator[bytes]:
     """Yield a log in blocks of about ``length`` bytes that start with a line, the last one first.
 
     Splits lines above LONGEST_LINE.
     """
-    rest = b""
+    partial_line = b""
     for _, _, block in read_backward(parts, length):
-        data = block + rest
-        border = data.find(b"\n") + 1 or len(data)
-        rest = data[:border] if border <= LONGEST_LINE else b""
-        yield data[len(rest) :]
-    yield rest
+        data = block + partial_line
+        # The first line may begin in the block before, so hold it back for that one.
+        first_line_end = data.find(b"\n") + 1 or len(data)
+        partial_line = data[:first_line_end] if first_line_end <= LONGEST_LINE else b""
+        yield data[len(partial_line) :]
+    yield partial_line
 
 
 def _excerpt(line: str, at: int) -> str:
     """Shorten a long line to the part around index ``at``."""
     start = max(0, min(at - MAX_CHARACTERS // 2, len(line) - MAX_CHARACTERS))
     end = start + MAX_CHARACTERS
-    return "…" * (start > 0) + line[start:end] + "…" * (end < len(line))
+    prefix = "…" if start > 0 else ""
+    suffix = "…" if end < len(line) else ""
+    return prefix + line[start:end] + suffix

@@ -26,13 +26,13 @@ from workers.logs.progress_bars import without_overwritten
 from workers.logs.timestamps import SUFFIX, read_times
 from workers.storage.folders import LocalFolder, RemoteFolder, StoredFile, open_folder
 
+# Limits for the logs of a job's preparation.
 MOST_FILES = 200  # the newest; each start of an agent writes one
 LARGEST_FILE = 2 << 20  # a job can put anything there
 
-
 ATTEMPT = re.compile(r"a(\d{1,9})")
 GENERATION = re.compile(r"g(\d{1,9})")
-PART = re.compile(r"rank-(\d{1,6})\.log(?:\.(\d{1,6}))?")
+PART = re.compile(r"rank-(?P<rank>\d{1,6})\.log(?:\.(?P<rotation>\d{1,6}))?")
 TAIL_BLOCK = 64 * 1024
 LONGEST_LINE = 64 * 1024  # bytes; longer lines are split
 # First bytes of a part; they identify it together with its inode, because file systems reuse
@@ -67,27 +67,31 @@ class LogFile:
             file.seek(offset)
             return file.read(length)
 
-        return self._read(self.file, read, b"") if length > 0 else b""
+        return self._read_unless_moved(self.file, read, b"") if length > 0 else b""
 
     def times_at(self, offsets: Sequence[int]) -> list[int]:
-        """Return when the bytes at the ascending ``offsets`` were printed, in Unix nanoseconds; 0:
-        unknown.
+        """Return when the bytes at the ascending ``offsets`` were printed.
+
+        Times are Unix nanoseconds, or 0 if unknown.
         """
         unknown = [0] * len(offsets)
         return (
-            self._read(self.times, partial(read_times, offsets=offsets), unknown)
+            self._read_unless_moved(self.times, partial(read_times, offsets=offsets), unknown)
             if offsets and self.times
             else unknown
         )
 
-    def _read(self, listed: StoredFile, read: Callable[[IO[bytes]], T], if_moved: T) -> T:
+    def _read_unless_moved(
+        self, listed: StoredFile, read: Callable[[IO[bytes]], T], if_moved: T
+    ) -> T:
+        """Open a file and return ``read(file)``, or ``if_moved`` if rotation has replaced it."""
         with suppress(FileNotFoundError), self._open(listed) as file:
             if listed.inode is None or listed.inode == os.fstat(file.fileno()).st_ino:
                 return read(file)
         return if_moved
 
     def _open(self, listed: StoredFile) -> IO[bytes]:
-        # Its agent may rewrite it at any time.
+        # An agent may rewrite a small remote part at any time, so fetch that in one piece.
         if isinstance(self.folder, RemoteFolder) and listed.size <= 2 * SMALL_PART_BYTES:
             return io.BytesIO(_fetch_file(self.folder, listed))
         return self.folder.open(listed.name)
@@ -95,7 +99,10 @@ class LogFile:
 
 @lru_cache(maxsize=16)
 def _fetch_file(folder: RemoteFolder, listed: StoredFile) -> bytes:
-    """Each listing has its own ``folder``, so a later one never gets old bytes."""
+    """Download a small remote file whole.
+
+    Each listing has its own ``folder`` object, so a later one never gets old bytes from the cache.
+    """
     return folder.read_at_once(listed, 2 * SMALL_PART_BYTES)
 
 
@@ -110,9 +117,10 @@ class LogPosition:
     offset: int
 
 
-def _position(part: LogFile, offset: int, head: bytes | None = None) -> LogPosition:
-    """``head``: the first bytes of the part, if we have them already."""
-    head = part.slice(0, min(HEAD, offset)) if head is None else head[: min(HEAD, offset)]
+def _build_position(part: LogFile, offset: int, head: bytes | None = None) -> LogPosition:
+    """Return the position at ``offset`` in a part. ``head``: its first bytes, if already read."""
+    head_bytes = min(HEAD, offset)
+    head = part.slice(0, head_bytes) if head is None else head[:head_bytes]
     return LogPosition(f"{part.ident}x{zlib.crc32(head):x}", offset)
 
 
@@ -120,8 +128,8 @@ def _position(part: LogFile, offset: int, head: bytes | None = None) -> LogPosit
 class LogChunk:
     """The bytes of a log from ``start`` on, counted over all its ``parts``.
 
-    ``heads``: the first bytes of each part that it touches, by
-    index. ``skipped``: rotation removed some bytes before them.
+    ``heads``: the first bytes of each part that it touches, by index. ``skipped``: rotation removed
+    some bytes before them.
     """
 
     parts: Sequence[LogFile]
@@ -139,7 +147,7 @@ class LogChunk:
         offset = self.start + consumed
         for index, part in enumerate(self.parts):
             if offset <= part.size and index in self.heads:
-                return _position(part, offset, self.heads[index])
+                return _build_position(part, offset, self.heads[index])
             offset -= part.size
         raise ValueError("consumed more than was read")
 
@@ -152,13 +160,13 @@ class LogStore:
 
     def generations(self) -> list[tuple[int, int]]:
         """Return all (attempt, generation) with logs, in order."""
-        found = []
-        for attempt in _numbers(self._root, ATTEMPT):
-            found += [
+        pairs = []
+        for attempt in _list_folder_numbers(self._root, ATTEMPT):
+            pairs += [
                 (attempt, generation)
-                for generation in _numbers(self._root.child(f"a{attempt}"), GENERATION)
+                for generation in _list_folder_numbers(self._root.child(f"a{attempt}"), GENERATION)
             ]
-        return sorted(found)
+        return sorted(pairs)
 
     def ranks(
         self, attempt: int, generation: int, only: int | None = None
@@ -170,20 +178,17 @@ class LogStore:
         folder = self._root.child(f"a{attempt:d}").child(f"g{generation:d}")
         files = {file.name: file for file in folder.files()}
         ranks: dict[int, list[LogFile]] = {}
-        for match in sorted(
-            filter(None, map(PART.fullmatch, files)),
-            key=lambda match: (int(match[1]), -int(match[2] or 0)),
-        ):
-            if only in (None, rank := int(match[1])):
-                file = files[match[0]]
-                ranks.setdefault(rank, []).append(
-                    LogFile(
-                        folder,
-                        file,
-                        str(file.inode or f"n{match[2] or 0}"),
-                        files.get(file.name + SUFFIX),
-                    )
-                )
+        names = [match for match in map(PART.fullmatch, files) if match]
+        # A higher rotation number means an older part.
+        names.sort(key=lambda name: (int(name["rank"]), -int(name["rotation"] or 0)))
+        for name in names:
+            rank = int(name["rank"])
+            if only not in (None, rank):
+                continue
+            file = files[name.string]
+            ident = str(file.inode or f"n{name['rotation'] or 0}")
+            part = LogFile(folder, file, ident, times=files.get(file.name + SUFFIX))
+            ranks.setdefault(rank, []).append(part)
         return ranks
 
 
@@ -196,34 +201,35 @@ def read_log(parts: Sequence[LogFile], after: LogPosition | None, limit: int) ->
 
     Stops at a part that rotation has moved.
     """
-    found = (0, 0) if after is None else _locate_position(parts, after)
-    first, offset = found or (0, 0)
-    start = log_size(parts[:first]) + offset
+    location = (0, 0) if after is None else _locate_position(parts, after)
+    first_index, offset = location or (0, 0)
+    start = log_size(parts[:first_index]) + offset
     data = b""
     heads = {}
-    for index, part in enumerate(parts[first:], first):
-        # The head first: if the part moves after this, we read nothing from it.
+    for index, part in enumerate(parts[first_index:], first_index):
+        # Read the head first. If the part moves after that, we read nothing from it.
         heads[index] = part.slice(0, HEAD) if offset < part.size else None
         piece = part.slice(offset, min(limit - len(data), part.size - offset))
         data += piece
         if offset + len(piece) < part.size:
             break
         offset = 0
-    return LogChunk(parts, start, data, heads, skipped=found is None)
+    return LogChunk(parts, start, data, heads, skipped=location is None)
 
 
 def _locate_position(parts: Sequence[LogFile], after: LogPosition) -> tuple[int, int] | None:
-    """Return the index of the part that contains ``after``, and the offset there; None if rotation
-    removed it.
+    """Return the index of the part that contains ``after``, and the offset there.
+
+    Return None if rotation has removed that part.
     """
     for index, part in enumerate(parts):
         if after.ident.startswith(f"{part.ident}x") and after.offset <= part.size:
             if part is parts[-1] and after.offset == part.size:
                 return index, after.offset  # at the end, the usual case when a log is followed
-            wanted = min(HEAD, after.offset)
-            head = part.slice(0, wanted)
-            # Shorter: rotated after it was listed.
-            if len(head) < wanted or _position(part, after.offset, head) == after:
+            head_bytes = min(HEAD, after.offset)
+            head = part.slice(0, head_bytes)
+            # A head that is too short means that the part was rotated after it was listed.
+            if len(head) < head_bytes or _build_position(part, after.offset, head) == after:
                 return index, after.offset
     return None
 
@@ -233,43 +239,46 @@ def read_line_times(parts: Sequence[LogFile], ends: Sequence[int]) -> list[int]:
 
     ``ends``: where they end, ascending, counted over all parts.
     """
-    found = []
-    start = 0
+    times = []
+    part_start = 0
     for part in parts:
-        found += part.times_at(
-            [end - 1 - start for end in ends if start < end <= start + part.size]
+        times += part.times_at(
+            [end - 1 - part_start for end in ends if part_start < end <= part_start + part.size]
         )
-        start += part.size
-    return found
+        part_start += part.size
+    return times
 
 
 def find_tail(parts: Sequence[LogFile], lines: int, limit: int) -> tuple[LogPosition | None, int]:
     """Return where the last ``lines`` lines begin (None: the log is empty), and how many there are.
 
-    They have at most ``limit`` bytes,
-    not counting overwritten states of progress bars.
+    They have at most ``limit`` bytes, not counting overwritten states of progress bars.
     """
     if lines == 0:
-        return _position(parts[-1], parts[-1].size), 0
-    found = 0
-    oldest = None
-    for part, start, block in read_backward(parts, TAIL_BLOCK):
-        # A newline at the very end does not start another line.
-        at = len(block) - (oldest is None and block.endswith(b"\n"))
-        oldest = part, start
-        while (at := block.rfind(b"\n", 0, at)) >= 0:
-            found += 1
-            if found >= lines:
-                return _position(part, start + at + 1), found
+        return _build_position(parts[-1], parts[-1].size), 0
+    line_count = 0
+    oldest_read: tuple[LogFile, int] | None = None  # a part, and an offset in it
+    for part, block_start, block in read_backward(parts, TAIL_BLOCK):
+        newline_at = len(block)
+        if oldest_read is None and block.endswith(b"\n"):
+            newline_at -= 1  # a newline at the very end does not start another line
+        oldest_read = part, block_start
+        while (newline_at := block.rfind(b"\n", 0, newline_at)) >= 0:
+            line_count += 1
+            if line_count >= lines:
+                return _build_position(part, block_start + newline_at + 1), line_count
         limit -= len(without_overwritten(block))
-        if limit <= 0 or not block:
+        if limit <= 0 or not block:  # an empty block: rotation has moved the part
             break
-    return (None, 0) if oldest is None else (_position(*oldest), found + 1)
+    if oldest_read is None:
+        return None, 0
+    return _build_position(*oldest_read), line_count + 1  # no newline precedes the first line
 
 
 def read_backward(parts: Sequence[LogFile], block: int) -> Iterator[tuple[LogFile, int, bytes]]:
-    """Yield a rank's log in blocks of up to ``block`` bytes, the last one first, each with its part
-    and its offset there.
+    """Yield a rank's log in blocks of up to ``block`` bytes, the last one first.
+
+    Each item is the part, the block's offset in that part, and its bytes.
     """
     for part in reversed(parts):
         for end in range(part.size, 0, -block):
@@ -277,7 +286,8 @@ def read_backward(parts: Sequence[LogFile], block: int) -> Iterator[tuple[LogFil
             yield part, start, part.slice(start, end - start)
 
 
-def _numbers(folder: LocalFolder | RemoteFolder, pattern: re.Pattern[str]) -> list[int]:
+def _list_folder_numbers(folder: LocalFolder | RemoteFolder, pattern: re.Pattern[str]) -> list[int]:
+    """Return the sorted numbers in the names of the subfolders that match ``pattern``."""
     with suppress(NotADirectoryError):
         return sorted(int(match[1]) for match in map(pattern.fullmatch, folder.folders()) if match)
     return []
@@ -289,44 +299,41 @@ def split_lines(data: bytes, flush: bool) -> list[bytes]:
     Lines longer than LONGEST_LINE are split between UTF-8 characters, except progress bars that
     overwrite themselves. An unfinished last line is returned only with ``flush``.
     """
-    plain = b"\r" not in data and b"\b" not in data
-    # Much faster for ordinary logs.
-    if (
-        plain
-        and len(lines := data.splitlines(keepends=True)) > 1
-        and max(map(len, lines)) < LONGEST_LINE
-    ):
-        return lines if flush or lines[-1].endswith(b"\n") else lines[:-1]
+    if b"\r" not in data and b"\b" not in data:  # a much faster way for ordinary logs
+        lines = data.splitlines(keepends=True)
+        if len(lines) > 1 and max(map(len, lines)) < LONGEST_LINE:
+            return lines if flush or lines[-1].endswith(b"\n") else lines[:-1]
     pieces: list[bytes] = []
-    at = 0
-    while at < len(data):
-        newline = data.find(b"\n", at)
-        end = newline + 1 or len(data)
-        finished = newline >= 0 or flush
-        folds = count_overwritten_bytes(data[at:end]) or (finished and b"\b" in data[at:end])
-        if not folds and (end - at > LONGEST_LINE or (not finished and end - at == LONGEST_LINE)):
-            end = _character_border(data, at + LONGEST_LINE)
-        elif not finished:
+    start = 0
+    while start < len(data):
+        newline = data.find(b"\n", start)
+        end = newline + 1 if newline >= 0 else len(data)
+        is_finished = newline >= 0 or flush
+        line = data[start:end]
+        overwrites_itself = count_overwritten_bytes(line) > 0 or (is_finished and b"\b" in line)
+        # An unfinished line at the limit can only grow beyond it.
+        is_too_long = len(line) > LONGEST_LINE or (not is_finished and len(line) == LONGEST_LINE)
+        if is_too_long and not overwrites_itself:
+            end = _find_character_border(data, start + LONGEST_LINE)
+        elif not is_finished:
             break
-        pieces.append(data[at:end])
-        at = end
+        pieces.append(data[start:end])
+        start = end
     return pieces
 
 
 def count_overwritten_bytes(line: bytes) -> int:
-    """Return how many bytes precede the last carriage return, which overwrites them; 0: there is
-    none.
+    """Return how many bytes the last carriage return of a line overwrites; 0 if it has none.
 
-    Ignores one in the first byte, where
-    many progress bars have it, and one in the last, which may belong to a CRLF.
+    Ignores one in the first byte, where many progress bars have it, and one in the last, which may
+    belong to a CRLF.
     """
     return max(0, line.rfind(b"\r", 1, len(line) - 1))
 
 
-def _character_border(data: bytes, at: int) -> int:
-    """Return ``at``, or the nearest index up to 3 bytes before it that does not split a UTF-8
-    character.
-    """
+def _find_character_border(data: bytes, at: int) -> int:
+    """Return ``at``, or the nearest index before it that does not split a UTF-8 character."""
+    # A character has up to 4 bytes, and all but its first look like 10xxxxxx.
     for back in range(4):
         if at - back >= len(data) or data[at - back] & 0xC0 != 0x80:
             return at - back

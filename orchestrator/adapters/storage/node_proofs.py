@@ -31,10 +31,12 @@ WITHOUT_LOGIN_S = 600.0  # between proofs, while no node can use the bucket
 
 @dataclass
 class _ProofState:
+    """One node's newest proof, and the call for its next one."""
+
     proof: StorageProof = field(default_factory=StorageProof)
-    occasion: Hashable = None
+    occasion: Hashable = None  # of the last call; another one asks for a new proof
     call: Future[StorageProof] | None = None
-    misses: int = 0
+    misses: int = 0  # proofs in a row that did not pass
     ended_at: float = 0.0  # monotonic
 
     def collect(self) -> None:
@@ -45,14 +47,15 @@ class _ProofState:
             self.misses = 0 if self.proof.status is CheckStatus.PASSED else self.misses + 1
 
     def is_due(self, occasion: Hashable, delays_s: Sequence[float]) -> bool:
+        """Return whether to ask the node: at first, on a new occasion, or again after a miss."""
         if self.call is not None:
             return False
         if self.proof.status is None or occasion != self.occasion:
             return True
-        return (
-            self.misses > 0
-            and time.monotonic() - self.ended_at >= delays_s[min(self.misses, len(delays_s)) - 1]
-        )
+        if self.misses == 0:
+            return False
+        delay_s = delays_s[min(self.misses, len(delays_s)) - 1]
+        return time.monotonic() - self.ended_at >= delay_s
 
 
 class NodeProofs:
@@ -75,29 +78,38 @@ class NodeProofs:
         self._ask = ask
         self._is_built_in = is_built_in
         self._wake = wake
-        self._nodes: dict[str, _ProofState] = {}
-        # Else jobs may bring the only login for the bucket.
+        self._states: dict[str, _ProofState] = {}
+        # For a bucket, this stays False until a node passes, because jobs may bring the only login.
         self._nodes_have_access = is_built_in or local_path(url) is not None
 
     def proofs(
         self, nodes: Sequence[Node], occasions: Mapping[str, Hashable]
     ) -> dict[str, StorageProof]:
-        remote = self._find_remote(nodes)
-        self._nodes = {node.id: self._nodes.get(node.id) or _ProofState() for node in remote}
-        for node in remote:
-            self._nodes[node.id].collect()
-            self._nodes_have_access |= (
-                node.cpus > 0 and self._nodes[node.id].proof.status is CheckStatus.PASSED
-            )
-        self._start_due(occasions)
-        is_early = sum(one.proof.status is not None for one in self._nodes.values()) < min(
-            AT_ONCE, len(remote)
-        )
-        return {node_id: self._judge(one.proof, is_early) for node_id, one in self._nodes.items()}
+        """Return the newest proof of each node on another machine, by id, without waiting.
 
-    def _find_remote(self, nodes: Sequence[Node]) -> list[Node]:
-        """The head counts even without CPUs, because coordinators run there."""
-        own = {
+        Start the proofs that are due, such as when a node's value in ``occasions`` has changed.
+        """
+        remote = self._find_remote_nodes(nodes)
+        self._states = {node.id: self._states.get(node.id) or _ProofState() for node in remote}
+        for node in remote:
+            state = self._states[node.id]
+            state.collect()
+            if node.cpus > 0 and state.proof.status is CheckStatus.PASSED:
+                self._nodes_have_access = True
+        self._start_due_proofs(occasions)
+        answered = [state for state in self._states.values() if state.proof.status is not None]
+        is_early = len(answered) < min(AT_ONCE, len(remote))
+        return {
+            node_id: self._excuse_missing_credentials(state.proof, is_early)
+            for node_id, state in self._states.items()
+        }
+
+    def _find_remote_nodes(self, nodes: Sequence[Node]) -> list[Node]:
+        """Return the ready nodes on other machines that need the storage.
+
+        The head counts even without CPUs, because coordinators run there.
+        """
+        own_addresses = {
             "127.0.0.1",
             "::1",
             *(node.address for node in nodes if node.head and self._is_built_in),
@@ -107,38 +119,37 @@ class NodeProofs:
             for node in nodes
             if node.state is NodeState.READY
             and (node.cpus > 0 or node.head)
-            and node.address not in own
+            and node.address not in own_addresses
         ]
 
-    def _start_due(self, occasions: Mapping[str, Hashable]) -> None:
+    def _start_due_proofs(self, occasions: Mapping[str, Hashable]) -> None:
+        """Start up to AT_ONCE proofs, first those of the nodes that have waited longest."""
         delays_s = RETRY_DELAYS_S if self._nodes_have_access else (WITHOUT_LOGIN_S,)
-        free_slots = AT_ONCE - sum(one.call is not None for one in self._nodes.values())
+        free_slots = AT_ONCE - sum(state.call is not None for state in self._states.values())
         due = sorted(
-            (one.ended_at, node_id)
-            for node_id, one in self._nodes.items()
-            if one.is_due(occasions.get(node_id), delays_s)
+            (state.ended_at, node_id)
+            for node_id, state in self._states.items()
+            if state.is_due(occasions.get(node_id), delays_s)
         )
         for _, node_id in due[:free_slots]:
-            one = self._nodes[node_id]
-            one.occasion, one.call = occasions.get(node_id), start_thread(self._prove, node_id)
-            if one.proof.status is None:
-                one.call.add_done_callback(lambda _: self._wake())
+            state = self._states[node_id]
+            state.call = start_thread(self._prove, node_id)
+            state.occasion = occasions.get(node_id)
+            if state.proof.status is None:
+                state.call.add_done_callback(lambda _: self._wake())
 
-    def _judge(self, proof: StorageProof, is_early: bool) -> StorageProof:
-        """``is_early``: too few nodes have answered to say that none has access.
+    def _excuse_missing_credentials(self, proof: StorageProof, is_early: bool) -> StorageProof:
+        """Return the proof, but do not count a failure while no node has access to the bucket.
 
-        A refusal comes sooner than a proof.
+        ``is_early``: too few nodes have answered to say that none has access, because a refusal
+        comes sooner than a proof.
         """
-        if proof.status is CheckStatus.FAILED and not self._nodes_have_access:
-            message = (
-                f"No node has access to {self._url}, so jobs must bring their own credentials."
-            )
-            return (
-                StorageProof()
-                if is_early
-                else replace(proof, status=CheckStatus.SKIPPED, message=message)
-            )
-        return proof
+        if proof.status is not CheckStatus.FAILED or self._nodes_have_access:
+            return proof
+        if is_early:
+            return StorageProof()  # no result yet
+        message = f"No node has access to {self._url}, so jobs must bring their own credentials."
+        return replace(proof, status=CheckStatus.SKIPPED, message=message)
 
     def _prove(self, node_id: str) -> StorageProof:
         try:
@@ -150,13 +161,16 @@ class NodeProofs:
         if why is None:
             return StorageProof(CheckStatus.PASSED)
         problem = build_not_shared_error(self._url, why)
-        return StorageProof(CheckStatus.FAILED, _sentence(str(problem)), _sentence(problem.remedy))
+        return StorageProof(
+            CheckStatus.FAILED, _as_sentence(str(problem)), _as_sentence(problem.remedy)
+        )
 
 
 def challenge_node(url: str, ask: Callable[[str], str | None]) -> str | None:
-    """Like ``challenge_peer``, but blame the node only if the storage works for the server.
+    """Return why a node failed to prove that it shares the storage, or None if it passed.
 
-    Raises StorageUnusable, and what ``ask`` raises.
+    Unlike ``challenge_peer``, this blames the node only if the storage works for the server. Raises
+    StorageUnusable, and what ``ask`` raises.
     """
     why = challenge_peer(url, ask)
     if why is not None:
@@ -176,5 +190,5 @@ def _make_unknown_proof(why: str) -> StorageProof:
     )
 
 
-def _sentence(text: str) -> str:
+def _as_sentence(text: str) -> str:
     return f"{text[0].upper()}{text[1:]}."

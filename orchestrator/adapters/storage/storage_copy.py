@@ -35,6 +35,10 @@ def copy_storage(source: Path, url: str, installation: str) -> None:
 
 
 def _copy_to_folder(source: Path, target: Path, staging: Path) -> None:
+    """Copy a storage into ``staging``, a folder inside ``target``, then move it into place.
+
+    A job's folder replaces one of the same name. Bundles and uploads only add what is missing.
+    """
     make_storage_folder(target)
     LocalFolder(staging).remove_all()
     staging.mkdir(mode=0o700)
@@ -57,37 +61,41 @@ def _copy_to_folder(source: Path, target: Path, staging: Path) -> None:
 
 
 def _redirect_links(staging: Path, source: Path, target: Path) -> None:
-    """Otherwise a script would read outdated files through its own links, and write into a folder
+    """Point the copied links that lead into the old storage to the new one.
+
+    Otherwise a script would read outdated files through its own links, and write into a folder
     that the user deletes.
     """
-    old_paths = (source, source.resolve())
+    old_roots = (source, source.resolve())
     for path, info in walk_files(LocalFolder(staging, staging), JOBS):
-        if stat.S_ISLNK(info.st_mode):
-            destination = (staging / path).readlink()
-            rest = next(
-                (
-                    destination.relative_to(old)
-                    for old in old_paths
-                    if destination.is_relative_to(old)
-                ),
-                None,
-            )
-            if rest is not None and os.path.lexists(staging.joinpath(*rest.parts[:1])):
-                _replace_link(staging / path, target / rest)
+        if not stat.S_ISLNK(info.st_mode):
+            continue
+        destination = (staging / path).readlink()
+        roots = [root for root in old_roots if destination.is_relative_to(root)]
+        if not roots:
+            continue
+        relative = destination.relative_to(roots[0])
+        is_top_folder_copied = os.path.lexists(staging.joinpath(*relative.parts[:1]))
+        if is_top_folder_copied:
+            _replace_link(staging / path, target / relative)
 
 
 def _replace_link(link: Path, destination: Path) -> None:
-    """Keep owner and times, because scripts choose their newest checkpoint by time."""
-    own = link.lstat()
-    above = link.parent.stat()
+    """Point a link to ``destination``.
+
+    Keep its owner and times, because scripts choose their newest checkpoint by time.
+    """
+    link_info = link.lstat()
+    parent_info = link.parent.stat()
     link.unlink()
     link.symlink_to(destination)
-    os.lchown(link, own.st_uid, own.st_gid)
-    for path, info in ((link, own), (link.parent, above)):
+    os.lchown(link, link_info.st_uid, link_info.st_gid)
+    for path, info in ((link, link_info), (link.parent, parent_info)):
         os.utime(path, ns=(info.st_atime_ns, info.st_mtime_ns), follow_symlinks=False)
 
 
 def _move_missing(source: Path, target: Path) -> None:
+    """Move ``source`` to ``target``. Merge folders, and never overwrite anything."""
     if not os.path.lexists(target):
         source.rename(target)
     elif stat.S_ISDIR(source.lstat().st_mode) and stat.S_ISDIR(target.lstat().st_mode):
@@ -96,10 +104,11 @@ def _move_missing(source: Path, target: Path) -> None:
 
 
 def _run(*command: str) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
-    if done.returncode != 0:
+    process = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+    if process.returncode != 0:
         raise OSError(
-            done.stderr.partition("\n")[0] or f"{command[0]} ended with exit code {done.returncode}"
+            process.stderr.partition("\n")[0]
+            or f"{command[0]} ended with exit code {process.returncode}"
         )
 
 
@@ -113,11 +122,12 @@ def _copy_to_bucket(source: Path, url: str) -> None:
         target.remove_all()
         for top in set(os.listdir(files.home)).difference(TOPS):
             _upload_tree(files.root, top, target)
-        # A bucket has its own format for these.
+        # For the script's own folders, TOPS, a bucket has its own format.
         FileMirror(files.home, job_url, _log.warning).export(files.read_start_ns())
 
 
 def _upload_tree(root: LocalFolder, top: str, target: LocalFolder | RemoteFolder) -> None:
+    """Copy the regular files at or below ``top`` from ``root`` to ``target``. Raises OSError."""
     for path, info in walk_files(root, top):
         if stat.S_ISDIR(info.st_mode):
             raise OSError(f"{path!r} in {root.url} is a mount point, unreadable or too deep")

@@ -64,6 +64,7 @@ class UploadStore:
         return open_folder(self._root).child(upload_id)
 
     def _receipts(self, upload_id: str, sender: str) -> LocalFolder | RemoteFolder:
+        """Return the folder with an empty file for each part that ``sender`` has sent."""
         return self._folder(upload_id).child(SENDERS).child(part_checksum(sender.encode()))
 
     def announce(
@@ -94,11 +95,15 @@ class UploadStore:
         missing = [part for part in dict.fromkeys(manifest.parts) if part not in stored]
         if not missing:
             _write(folder, MANIFEST, data)
-            # Of a server that was killed while it wrote.
+            # Remove the partial files of a server that was killed while it wrote.
             for leftover in stored.difference(manifest.parts):
                 folder.child(PARTS).remove(leftover)
         upload = UploadRecord(
-            upload_id, not missing, len(manifest.files), manifest.size, time.time()
+            upload_id,
+            complete=not missing,
+            files=len(manifest.files),
+            bytes=manifest.size,
+            updated_at=time.time(),
         )
         _write(folder, SUMMARY, json.dumps(asdict(upload)).encode())
         if sender is not None:
@@ -107,12 +112,15 @@ class UploadStore:
         return replace(upload, complete=not missing), missing
 
     def put_part(self, upload_id: str, name: str, data: bytes, sender: str | None = None) -> None:
-        """Verify and store a part. Raises NotFoundError, RefusedError."""
-        found = part_checksum(data)
-        if found != name:
+        """Verify and store a part, whose ``name`` is its checksum.
+
+        With a ``sender``, also note that they have sent it. Raises NotFoundError, RefusedError.
+        """
+        checksum = part_checksum(data)
+        if checksum != name:
             raise RefusedError(
                 "bad_upload",
-                f"the data that arrived has the checksum {found}; send it again",
+                f"the data that arrived has the checksum {checksum}; send it again",
                 "checksum",
             )
         if not self.get(upload_id).complete:
@@ -127,28 +135,28 @@ class UploadStore:
 
     def get(self, upload_id: str) -> UploadRecord:
         """Return an upload's summary. Raises NotFoundError ``upload_not_found``."""
-        found = self._find(upload_id)
-        if found is None:
+        upload = self._find(upload_id)
+        if upload is None:
             raise NotFoundError(
                 "upload_not_found",
                 f"upload {upload_id} does not exist; `keepstep upload --list` shows all uploads",
             )
-        return found
+        return upload
 
     def _find(self, upload_id: str) -> UploadRecord | None:
         try:
             return UploadRecord(**json.loads(read_small_file(self._folder(upload_id), SUMMARY)))
-        except FileNotFoundError:
+        except FileNotFoundError:  # an interrupted deletion leaves a folder without a summary
             return UploadRecord(upload_id) if self._folder(upload_id).exists() else None
 
     def all(self) -> list[UploadRecord]:
         """Return all uploads, newest first."""
-        found = (
+        uploads = (
             self._find(name)
             for name in open_folder(self._root).folders()
             if re.fullmatch(UPLOAD_ID, name)
         )
-        return sorted(filter(None, found), key=lambda upload: -upload.updated_at)
+        return sorted(filter(None, uploads), key=lambda upload: -upload.updated_at)
 
     def remove(self, upload_id: str) -> None:
         folder = self._folder(upload_id)

@@ -8,6 +8,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import stat
 import struct
@@ -22,7 +23,7 @@ from keepstep.common.validation.file_paths import find_file_above
 from keepstep.common.validation.limits import MAX_ENTRIES, MAX_NAME, MAX_UNPACKED
 from workers.preparation.bundle import open_bundle
 
-MAX_PART = 255  # of these between two slashes, as file systems have it
+MAX_PART = 255  # bytes of a name between two slashes, as file systems have it
 CHUNK = 1024 * 1024
 DRIVE = re.compile(r"^[A-Za-z]:")
 PLAIN_PATHS = "use plain relative paths with '/', as from `tar czf ../code.tgz .`"
@@ -30,7 +31,13 @@ METHODS = {zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED}
 END_OF_DIRECTORY = b"PK\x05\x06"
 ZIP64_LOCATOR = b"PK\x06\x07"
 DIRECTORY_HEADER = 46  # bytes of an entry in the directory, without name, extra field and comment
-# bytes; each request that reads the bundle holds its directory in memory.
+END_RECORD = 22  # bytes, without its comment
+MAX_COMMENT = 1 << 16  # bytes, as the zip module searches them
+ZIP64_LOCATOR_BYTES = 20  # it comes just before the end record
+DIRECTORY_SIZE_AT = 12  # offset in the end record
+FIELD_LENGTHS_AT = 28  # offset in an entry of the directory
+ENCRYPTED = 0x1  # among an entry's flags
+# In bytes. Each request that reads the bundle holds its directory in memory.
 MAX_DIRECTORY = 6 * 1024**2
 LOCAL_HEADER = 30  # bytes, without name and extra field
 
@@ -46,11 +53,11 @@ def check_zip(path: Path) -> list[str]:
     """
     try:
         with path.open("rb") as file:
-            _count_entries(file)
+            _check_directory(file)
         with open_bundle(path) as archive:
             entries = archive.infolist()
             _check_names(entries)
-            _check_places(entries)
+            _check_overlaps(entries)
             _check_content(archive, entries)
             return archive.namelist()
     except (
@@ -65,37 +72,38 @@ def check_zip(path: Path) -> list[str]:
         raise BadBundleError(f"not a valid zip archive: {error}; pack it again") from error
 
 
-def _count_entries(file: BinaryIO) -> None:
-    """Refuse huge directories before the zip module creates an object per entry.
+def _check_directory(file: BinaryIO) -> None:
+    """Refuse a huge central directory before the zip module creates an object per entry.
 
     Counts the entries, because the stored count may lie.
     """
-    size = file.seek(0, 2)
-    # The end record with its longest comment, and the zip64 locator before it.
-    start = max(0, size - 65_558 - 20)
-    file.seek(start)
+    size = file.seek(0, os.SEEK_END)
+    tail_start = max(0, size - END_RECORD - MAX_COMMENT - ZIP64_LOCATOR_BYTES)
+    file.seek(tail_start)
     tail = file.read()
-    at = tail.rfind(END_OF_DIRECTORY)
-    if at < 0 or len(tail) < at + 22:
+    end_record_at = tail.rfind(END_OF_DIRECTORY)
+    if end_record_at < 0 or len(tail) < end_record_at + END_RECORD:
         raise BadBundleError(
             "not a zip archive: its end record is missing; pack it again with `zip -r code.zip .`"
         )
-    if tail[max(0, at - 20) : at].startswith(ZIP64_LOCATOR):
+    if tail[max(0, end_record_at - ZIP64_LOCATOR_BYTES) : end_record_at].startswith(ZIP64_LOCATOR):
         raise BadBundleError(
             f"the archive uses zip64, which the allowed {MAX_ENTRIES} entries never need; "
             "pack it again without zip64"
         )
-    (length,) = struct.unpack_from("<I", tail, at + 12)
-    check_directory_size(length)
-    file.seek(max(0, start + at - length))
-    directory = file.read(length)
-    count = line = 0
-    while line + DIRECTORY_HEADER <= len(directory):
+    (directory_bytes,) = struct.unpack_from("<I", tail, end_record_at + DIRECTORY_SIZE_AT)
+    check_directory_size(directory_bytes)
+    file.seek(max(0, tail_start + end_record_at - directory_bytes))
+    directory = file.read(directory_bytes)
+    count = 0
+    entry_at = 0
+    while entry_at + DIRECTORY_HEADER <= len(directory):
         count += 1
         if count > MAX_ENTRIES:
-            raise BadBundleError(_too_many())
-        # Name, extra field, comment.
-        line += DIRECTORY_HEADER + sum(struct.unpack_from("<3H", directory, line + 28))
+            raise BadBundleError(_explain_too_many())
+        # An entry ends with its name, extra field and comment.
+        field_lengths = struct.unpack_from("<3H", directory, entry_at + FIELD_LENGTHS_AT)
+        entry_at += DIRECTORY_HEADER + sum(field_lengths)
 
 
 def check_directory_size(size: int) -> None:
@@ -103,11 +111,11 @@ def check_directory_size(size: int) -> None:
     if size > MAX_DIRECTORY:
         raise BadBundleError(
             f"the list of its files is larger than {MAX_DIRECTORY // 1024**2} MiB, "
-            f"so it has very long paths or {_too_many()}"
+            f"so it has very long paths or {_explain_too_many()}"
         )
 
 
-def _too_many() -> str:
+def _explain_too_many() -> str:
     return (
         f"more than {MAX_ENTRIES} entries; "
         "leave data out with .keepstepignore and read it from shared storage"
@@ -115,64 +123,68 @@ def _too_many() -> str:
 
 
 def _check_names(entries: list[zipfile.ZipInfo]) -> None:
+    """Refuse entries of an unsafe name or kind, and names that would collide when unpacked."""
     folders: set[str] = set()
-    spelled: dict[bytes, str] = {}
     files: set[str] = set()
+    first_spellings: dict[bytes, str] = {}
     for entry in entries:
-        name = entry.filename
-        check_name(name, entry.orig_filename)
-        mode = entry.external_attr >> 16
-        if stat.S_IFMT(mode) not in (0, stat.S_IFREG, stat.S_IFDIR):
+        check_name(entry.filename, entry.orig_filename)
+        _check_kind(entry)
+        path = entry.filename.rstrip("/")
+        if path in files or path in folders:
+            raise BadBundleError(f"{entry.filename!r} occurs twice; names must be unique")
+        lookalike = first_spellings.setdefault(_hash_spelling(path), path)
+        are_both_folders = entry.is_dir() and lookalike not in files  # they merge without loss
+        if lookalike != path and not are_both_folders:
             raise BadBundleError(
-                f"{name!r} is a link or a special file; only regular files and folders are allowed"
-            )
-        if entry.flag_bits & 0x1:
-            raise BadBundleError(f"{name!r} is encrypted; pack it without a password")
-        if entry.compress_type not in METHODS:
-            raise BadBundleError(
-                f"{name!r} uses compression method {entry.compress_type}; "
-                "only stored and deflate are allowed"
-            )
-        plain = name.rstrip("/")
-        if plain in files or plain in folders:
-            raise BadBundleError(f"{name!r} occurs twice; names must be unique")
-        other = spelled.setdefault(_hash_spelling(plain), plain)
-        # Two folders merge without loss.
-        if other != plain and not (entry.is_dir() and other not in files):
-            raise BadBundleError(
-                f"{plain!r} and {other!r} are the same name on some file systems; rename one"
+                f"{path!r} and {lookalike!r} are the same name on some file systems; rename one"
             )
         if entry.is_dir():
-            folders.add(plain)
+            folders.add(path)
         else:
-            files.add(plain)
-    for plain in chain(files, folders):
-        upper = find_file_above(plain, files)
+            files.add(path)
+    for path in chain(files, folders):
+        upper = find_file_above(path, files)
         if upper is not None:
             raise BadBundleError(
-                f"{plain!r} is inside {upper!r}, which is a file in the same archive; rename one"
+                f"{path!r} is inside {upper!r}, which is a file in the same archive; rename one"
             )
-    if any(plain == "keepstep.py" or plain.split("/")[0] == "keepstep" for plain in files):
+    if any(path == "keepstep.py" or path.split("/")[0] == "keepstep" for path in files):
         raise BadBundleError(
             "a top-level `keepstep` module hides the package that training scripts import; "
             "rename it"
         )
 
 
+def _check_kind(entry: zipfile.ZipInfo) -> None:
+    """Refuse links, special files, encryption and unusual compression."""
+    name = entry.filename
+    unix_mode = entry.external_attr >> 16
+    if stat.S_IFMT(unix_mode) not in (0, stat.S_IFREG, stat.S_IFDIR):  # 0: no type was stored
+        raise BadBundleError(
+            f"{name!r} is a link or a special file; only regular files and folders are allowed"
+        )
+    if entry.flag_bits & ENCRYPTED:
+        raise BadBundleError(f"{name!r} is encrypted; pack it without a password")
+    if entry.compress_type not in METHODS:
+        raise BadBundleError(
+            f"{name!r} uses compression method {entry.compress_type}; "
+            "only stored and deflate are allowed"
+        )
+
+
 def _hash_spelling(name: str) -> bytes:
     """Return the same key for names that some file systems confuse.
 
-    A second copy of all names would need too much memory.
+    It is a hash, because a second copy of all names would need too much memory.
     """
     return hashlib.blake2b(
         unicodedata.normalize("NFC", name).casefold().encode(), digest_size=12
     ).digest()
 
 
-def _check_places(entries: list[zipfile.ZipInfo]) -> None:
-    """Refuse entries that share data: a small archive could otherwise unpack to an
-    enormous size.
-    """
+def _check_overlaps(entries: list[zipfile.ZipInfo]) -> None:
+    """Refuse entries that share data, with which a small archive can unpack to a huge size."""
     for entry, following in pairwise(sorted(entries, key=lambda entry: entry.header_offset)):
         if following.header_offset < entry.header_offset + LOCAL_HEADER + entry.compress_size:
             raise BadBundleError(

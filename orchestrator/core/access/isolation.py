@@ -26,21 +26,25 @@ class IsolationSupport:
 
 def shared_projects(projects: Sequence[Project], users: Sequence[UserRecord]) -> list[Project]:
     """Return the projects in which someone other than an admin may run jobs."""
-    joined = {
+    project_names = {
         name
         for user in users
         if user.role in (UserRole.SUBMITTER, UserRole.OPERATOR)
         for name in user.projects
     }
-    return [project for project in projects if project.name in joined or ALL_PROJECTS in joined]
+    return [
+        project
+        for project in projects
+        if project.name in project_names or ALL_PROJECTS in project_names
+    ]
 
 
 def isolation_gaps(
     projects: Sequence[Project], users: Sequence[UserRecord], support: IsolationSupport
 ) -> list[str]:
-    """Return a text for each gap that affects one of the ``users`` who is not an admin.
+    """Return a warning for each way in which non-admins' jobs are not kept apart, or cannot run.
 
-    A person alone has none.
+    An installation that only admins use has none.
     """
     shared = shared_projects(projects, users)
     exposed = [
@@ -50,22 +54,22 @@ def isolation_gaps(
     gaps = []
     if exposed:
         gaps.append(
-            f"Jobs of {_names(exposed)} run as the user of Ray, "
+            f"Jobs of {_name_projects(exposed)} run as the user of Ray, "
             "because KeepStep does not run as root. "
             "Whoever submits there can read the admin's token, and read, "
             "change and delete all jobs' files and secrets. "
             "To keep jobs apart, run KeepStep as root"
         )
-    for user in sorted({project.unix_user for project in shared if project.unix_user}):
-        together = [project for project in projects if project.unix_user == user]
-        if len(together) > 1:
+    for unix_user in sorted({project.unix_user for project in shared if project.unix_user}):
+        same_user_projects = [project for project in projects if project.unix_user == unix_user]
+        if len(same_user_projects) > 1:
             gaps.append(
-                f"Jobs of {_names(together)} all run as {user}, "
+                f"Jobs of {_name_projects(same_user_projects)} all run as {unix_user}, "
                 "so they can read each other's files and secrets. Give each its own"
             )
     if isolated:
         gaps += [
-            f"Jobs of {_names(isolated)} will fail, because {obstacle}"
+            f"Jobs of {_name_projects(isolated)} will fail, because {obstacle}"
             for obstacle in support.obstacles
         ]
     if isolated and support.object_store:
@@ -77,6 +81,6 @@ def isolation_gaps(
     return gaps
 
 
-def _names(projects: Sequence[Project]) -> str:
+def _name_projects(projects: Sequence[Project]) -> str:
     names = ", ".join(project.name for project in projects)
     return f"project {names}" if len(projects) == 1 else f"the projects {names}"

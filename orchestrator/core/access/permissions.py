@@ -59,11 +59,12 @@ def permitted_projects(
     Whoever reads all projects may also monitor them.
     """
     if permission is Permission.MONITOR:
-        return None if permitted_projects(role, projects, Permission.VIEW) is None else frozenset()
-    found = TABLE[role].get(permission)
-    if found is None:
+        views_all = permitted_projects(role, projects, Permission.VIEW) is None
+        return None if views_all else frozenset()
+    scope = TABLE[role].get(permission)
+    if scope is None:
         return frozenset()
-    return None if found is PermissionScope.ALL or ALL_PROJECTS in projects else projects
+    return None if scope is PermissionScope.ALL or ALL_PROJECTS in projects else projects
 
 
 @dataclass(frozen=True)

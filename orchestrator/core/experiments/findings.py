@@ -11,11 +11,11 @@ from keepstep.schemas import Findings, Line, Table
 
 def build_findings(verdict: str, message: str, **parts: Any) -> Findings:
     """Build the findings of a report. ``parts``: bars, tables, charts, notes and data."""
-    found = Findings(
+    findings = Findings(
         verdict=verdict, message=message, bars=[], tables=[], charts=[], notes=[], data={}
     )
-    found.update(parts)  # type: ignore[typeddict-item]
-    return found
+    findings.update(parts)  # type: ignore[typeddict-item]
+    return findings
 
 
 def build_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
@@ -29,18 +29,26 @@ def build_table(title: str, columns: Sequence[str], rows: Iterable[Sequence[obje
 def build_line(
     name: str, points: Iterable[tuple[float, float | None]], guide: bool = False
 ) -> Line:
+    """Build a chart's line without error bars. A ``guide`` is a reference, not a measurement."""
     return Line(name=name, points=[(x, y, None, None) for x, y in points], guide=guide)
 
 
 def format_cell(value: object) -> str:
+    """Format a value for a table. A float gets four digits, unless it reads well as an integer."""
+    if value is None:
+        return "-"
     if isinstance(value, float):
         return f"{value:,.0f}" if 1000 <= abs(value) < 1e12 else f"{value:.4g}"
-    return "-" if value is None else f"{value:,}" if isinstance(value, int) else str(value)
+    if isinstance(value, int):
+        return f"{value:,}"
+    return str(value)
 
 
 def share(value: float | None) -> str | None:
+    """Format a share from 0 to 1 as a percentage. None stays None, which a table shows as "-"."""
     return format_percent(value) or None
 
 
 def duration(seconds: float | None) -> str | None:
+    """Format a duration. None stays None, which a table shows as "-"."""
     return format_duration(seconds) or None

@@ -1,7 +1,7 @@
-"""Decides about one sweep or study: (set, its members, now) -> the set's new status and its moves.
+"""Decides about one sweep or study: its new status, and what to do with its members. PURE.
 
-PURE. Invariants: a set is final only after all its members are; a set that is suspended or held
-starts nothing; nothing depends on an event.
+A "set" is such an experiment. Invariants: a set is final only after all its members are; a set that
+is suspended or held starts nothing; nothing depends on an event.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from orchestrator.core.model.holds import JobHold
 from orchestrator.core.model.states import DesiredJobState, JobState
 
 _S = JobState
-WORDS = {
+STATES_BY_WORD = {
     "running": (_S.STARTING, _S.RUNNING, _S.RECOVERING, _S.CANCELLING),
     "waiting": (_S.PENDING,),
     "suspended": (_S.SUSPENDED,),
@@ -37,102 +37,99 @@ def decide_experiment(
     hold: JobHold | None,
     now: float,
 ) -> tuple[Job, ExperimentDecision]:
+    """Return the sweep or study ``job`` with its new status, and what to do with its members.
+
+    ``parents``: the jobs that it waits for, by id. ``hold``: why it must stay suspended, if it
+    must.
+    """
     assert job.set_state is not None
-    moves = ExperimentDecision(replace(job.set_state, counts=experiment.counts))
+    decision = ExperimentDecision(replace(job.set_state, counts=experiment.counts))
     if job.chain.awaits and job.desired is DesiredJobState.RUN:
-        step = chains.decide_chained_job(
-            replace(job, state=_S.PENDING, suspended_at=None), parents, now
-        )
-        moves.events += step.events
-        return step.job, moves
-    if job.desired is DesiredJobState.CANCEL and moves.state.ending is None:
-        moves.state = replace(
-            moves.state, ending=ExperimentOutcome(_S.CANCELLED, Reason.CANCELLED, "")
-        )
-    if moves.state.ending is None:
+        waiting = replace(job, state=_S.PENDING, suspended_at=None)
+        step = chains.decide_chained_job(waiting, parents, now)
+        decision.events += step.events
+        return step.job, decision
+    if job.desired is DesiredJobState.CANCEL and decision.state.ending is None:
+        cancelled = ExperimentOutcome(_S.CANCELLED, Reason.CANCELLED, message="")
+        decision.state = replace(decision.state, ending=cancelled)
+    if decision.state.ending is None:
         may_start = job.desired is DesiredJobState.RUN and hold is None
-        (sweep.advance_sweep if job.spec.sweep else study.advance_study)(
-            job, experiment, moves, may_start, now
-        )
-    moves.cancels = moves.state.ending is not None and not all(
-        state.final for state in experiment.counts
-    )
-    state, reason, message = _status(job, experiment, moves, hold)
+        if job.spec.sweep:
+            sweep.advance_sweep(job, experiment, decision, may_start, now)
+        else:
+            study.advance_study(job, experiment, decision, may_start, now)
+    have_all_ended = all(state.final for state in experiment.counts)
+    decision.cancels = decision.state.ending is not None and not have_all_ended
+    state, reason, message = _derive_status(job, experiment, decision, hold)
     if (state, reason) != (job.state, job.reason):
-        moves.events.append(JobEvent(job.id, now, str(reason), message))
-    return replace(
+        decision.events.append(JobEvent(job.id, now, str(reason), message))
+    updated = replace(
         job,
         state=state,
         reason=str(reason),
         message=message,
-        set_state=moves.state,
+        set_state=decision.state,
         ended_at=now if state.final else None,
-        started_at=job.started_at or (now if experiment.counts.keys() - {_S.PENDING} else None),
+        started_at=job.started_at or (now if _has_started_members(experiment) else None),
         suspended_at=(job.suspended_at or now) if state is _S.SUSPENDED else None,
-    ), moves
+    )
+    return updated, decision
 
 
-def _status(
-    job: Job, experiment: ExperimentView, moves: ExperimentDecision, hold: JobHold | None
+def _has_started_members(experiment: ExperimentView) -> bool:
+    return any(state != _S.PENDING for state in experiment.counts)
+
+
+def _derive_status(
+    job: Job, experiment: ExperimentView, decision: ExperimentDecision, hold: JobHold | None
 ) -> tuple[JobState, str, str]:
-    ending = moves.state.ending
-    counts = summarize_members(job, moves.state)
-    if ending is not None and not moves.cancels:
-        return ending.state, ending.reason, ending.message or f"cancelled; {counts}"
-    if ending is not None and ending.state is _S.CANCELLED:
-        return _S.CANCELLING, Reason.CANCEL_REQUESTED, f"cancel requested; {counts}"
+    """Return the state, reason and message of a sweep or study, from those of its members."""
+    ending = decision.state.ending
+    summary = summarize_members(job, decision.state)
     if ending is not None:
-        return _S.RUNNING, Reason.TRAINING, f"ending its other members; {counts}"
-    runs = any(state in experiment.counts for state in WORDS["running"])
+        if not decision.cancels:  # all members have ended
+            return ending.state, ending.reason, ending.message or f"cancelled; {summary}"
+        if ending.state is _S.CANCELLED:
+            return _S.CANCELLING, Reason.CANCEL_REQUESTED, f"cancel requested; {summary}"
+        return _S.RUNNING, Reason.TRAINING, f"ending its other members; {summary}"
+    has_running = any(state in experiment.counts for state in STATES_BY_WORD["running"])
     if job.desired is DesiredJobState.SUSPEND or hold is not None:
-        reason = Reason.SUSPENDED
-        text = f"suspended; {counts}"
+        if has_running or _S.PENDING in experiment.counts:
+            text = f"its members are saving their state; {summary}"
+            return job.state, Reason.SUSPEND_REQUESTED, text
         if job.desired is DesiredJobState.RUN and hold is not None:
-            reason = hold.reason
-            text = f"suspended, because {hold.why}; {counts}; {hold.remedy}"
-        if runs or _S.PENDING in experiment.counts:
-            return (
-                job.state,
-                Reason.SUSPEND_REQUESTED,
-                f"its members are saving their state; {counts}",
-            )
-        return _S.SUSPENDED, reason, text
-    first = (
-        None
-        if runs
-        else next(
-            (seen.job for seen in experiment.active if seen.job and not seen.job.state.final), None
-        )
-    )
-    stuck = first is not None and first.reason not in (
-        Reason.SUBMITTED,
-        Reason.AT_RUNG,
-        Reason.RESUMED,
-    )
-    why_stuck = (
-        f"{first.name}: {mark_source(first.message, first.message_source)}"
-        if first and stuck
-        else ""
-    )
-    text = "; ".join(filter(None, (counts, why_stuck, experiment.problem)))
-    if job.started_at is None and not experiment.counts.keys() - {_S.PENDING}:
-        return _S.PENDING, first.reason if first else Reason.SUBMITTED, text
+            text = f"suspended, because {hold.why}; {summary}; {hold.remedy}"
+            return _S.SUSPENDED, hold.reason, text
+        return _S.SUSPENDED, Reason.SUSPENDED, f"suspended; {summary}"
+    # If no member runs, the first one that waits may say why.
+    waiting = None if has_running else _find_open_member(experiment)
+    why_waiting = ""
+    if waiting and waiting.reason not in (Reason.SUBMITTED, Reason.AT_RUNG, Reason.RESUMED):
+        why_waiting = f"{waiting.name}: {mark_source(waiting.message, waiting.message_source)}"
+    text = "; ".join(filter(None, (summary, why_waiting, experiment.problem)))
+    if job.started_at is None and not _has_started_members(experiment):
+        return _S.PENDING, waiting.reason if waiting else Reason.SUBMITTED, text
     return _S.RUNNING, Reason.TRAINING, text
+
+
+def _find_open_member(experiment: ExperimentView) -> Job | None:
+    """Return the job of the first active member that has not ended."""
+    for _, job in experiment.active:
+        if job and not job.state.final:
+            return job
+    return None
 
 
 def summarize_members(job: Job, state: ExperimentState) -> str:
     """Return "27 members: 8 running, 3 suspended, 16 not started"."""
     counts = {
-        word: sum(state.counts.get(each, 0) for each in states) for word, states in WORDS.items()
+        word: sum(state.counts.get(job_state, 0) for job_state in job_states)
+        for word, job_states in STATES_BY_WORD.items()
     }
     if job.spec.sweep:
         counts["not started"] = state.total - state.started
-    noun = (
-        f"{state.total:,} member{'s' * (state.total > 1)}"
-        if job.spec.sweep
-        else f"up to {state.total} trials"
-    )
-    return (
-        f"{noun}: "
-        f"{', '.join(f'{count:,} {word}' for word, count in counts.items() if count) or 'starting'}"
-    )
+        size = f"{state.total:,} member{'s' if state.total > 1 else ''}"
+    else:
+        size = f"up to {state.total} trials"
+    parts = [f"{count:,} {word}" for word, count in counts.items() if count]
+    return f"{size}: {', '.join(parts) or 'starting'}"

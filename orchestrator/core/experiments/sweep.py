@@ -32,7 +32,7 @@ from orchestrator.core.spec.experiments import Sweep
 from orchestrator.core.spec.sweep_values import member_name, member_spec, member_values
 
 MOST_STARTS = 50  # in one pass
-HOPELESS = 20  # members that failed before any other got a result
+MAX_EARLY_FAILURES = 20  # a sweep gives up if so many fail before any gets a result
 
 
 def list_rung_steps(job: Job) -> list[int | None]:
@@ -41,15 +41,16 @@ def list_rung_steps(job: Job) -> list[int | None]:
     halving = job.spec.sweep.halving
     if halving is None:
         return [None]
-    first = job.origin.step if job.origin else 0
+    start_step = job.origin.step if job.origin else 0
     members = job.spec.sweep.size
-    steps = halving.min_steps
-    found: list[int | None] = []
-    while members > 1 and first + steps < (job.spec.success.steps or 0):
-        found.append(first + steps)
+    steps_to_rung = halving.min_steps
+    rung_steps: list[int | None] = []
+    # Each rung leaves 1 in ``factor`` members, and lies ``factor`` times as far from the start.
+    while members > 1 and start_step + steps_to_rung < (job.spec.success.steps or 0):
+        rung_steps.append(start_step + steps_to_rung)
         members = math.ceil(members / halving.factor)
-        steps = steps * halving.factor
-    return [*found, None]
+        steps_to_rung = steps_to_rung * halving.factor
+    return [*rung_steps, None]
 
 
 def ranking_key(sweep: Sweep) -> Callable[[ExperimentMember], tuple[object, ...]]:
@@ -59,59 +60,61 @@ def ranking_key(sweep: Sweep) -> Callable[[ExperimentMember], tuple[object, ...]
     """
     sign = -1 if sweep.metric and sweep.metric.goal == "maximize" else 1
     return lambda member: (
-        -member.rung,
+        -member.rung,  # a member that has got further beats any score
         member.score is None,
         sign * (member.score or 0.0),
         member.number,
     )
 
 
-def has_result(seen: MemberObservation) -> bool:
-    """Return whether an active member has got as far as it should."""
-    return seen.job is not None and (
-        seen.job.state is JobState.SUCCEEDED or is_paused_at_rung(seen.job)
+def has_result(observed: MemberObservation) -> bool:
+    """Return whether an active member has got as far as it should: to its rung, or to its end."""
+    return observed.job is not None and (
+        observed.job.state is JobState.SUCCEEDED or is_paused_at_rung(observed.job)
     )
 
 
 def advance_sweep(
     job: Job, experiment: ExperimentView, moves: ExperimentDecision, may_start: bool, now: float
 ) -> None:
+    """Add a sweep's next moves: save new results, then start members or judge the rung."""
     sweep = job.spec.sweep
     assert sweep is not None
-    for seen in experiment.active:
-        _settle(sweep, seen, experiment.scores.get(seen.member.number), moves, now)
-    left = moves.state.total - moves.state.started
+    for observed in experiment.active:
+        _settle_member(sweep, observed, experiment.scores.get(observed.member.number), moves, now)
+    unstarted = moves.state.total - moves.state.started
     failed = experiment.counts.get(JobState.FAILED, 0)
-    others = experiment.counts.keys() & {JobState.SUCCEEDED, JobState.SUSPENDED}
-    if left and failed >= HOPELESS and not others:
-        text = f"its first {failed} members failed, so it starts no more. {_see_failed(job)}"
+    # A member that has reached its rung is suspended.
+    has_results = JobState.SUCCEEDED in experiment.counts or JobState.SUSPENDED in experiment.counts
+    if unstarted and failed >= MAX_EARLY_FAILURES and not has_results:
         if not experiment.active:  # else one of those may still get a result
-            moves.state = replace(
-                moves.state, ending=ExperimentOutcome(JobState.FAILED, Reason.MEMBERS_FAILED, text)
-            )
-    elif may_start and (left or experiment.due):
-        _start(
-            job,
-            experiment.due,
-            min(MOST_STARTS, sweep.max_parallel - len(experiment.active) + len(moves.members)),
-            moves,
-        )
-    elif experiment.everyone and not left:
-        _judge(job, sweep, experiment.everyone, moves, now)
+            advice = _advise_on_failed(job)
+            text = f"its first {failed} members failed, so it starts no more. {advice}"
+            ending = ExperimentOutcome(JobState.FAILED, Reason.MEMBERS_FAILED, text)
+            moves.state = replace(moves.state, ending=ending)
+    elif may_start and (unstarted or experiment.due):
+        still_active = len(experiment.active) - len(moves.members)  # less those just settled
+        free_places = min(MOST_STARTS, sweep.max_parallel - still_active)
+        _start_members(job, experiment.due, free_places, moves)
+    elif experiment.everyone and not unstarted:
+        _judge_rung(job, sweep, experiment.everyone, moves, now)
 
 
-def _settle(
+def _settle_member(
     sweep: Sweep,
-    seen: MemberObservation,
+    observed: MemberObservation,
     score: MemberScore | None,
     moves: ExperimentDecision,
     now: float,
 ) -> None:
-    """Save the result of a member that has ended, or has reached its rung."""
-    member, job = seen
-    if has_result(seen) and (score is not None or sweep.metric is None):
+    """Save the result of a member that has ended, or has reached its rung. Ignore any other.
+
+    ``score``: None until it has been read from storage.
+    """
+    member, job = observed
+    if has_result(observed) and (score is not None or sweep.metric is None):
         assert job is not None
-        step, value = score or MemberScore(job.step, None)
+        step, value = score or MemberScore(job.step, value=None)
         member = replace(member, status=MemberStatus.SETTLED, step=step, score=value)
     elif job is None or job.state in (JobState.FAILED, JobState.CANCELLED):
         member = replace(
@@ -119,91 +122,81 @@ def _settle(
         )
     else:
         return
-    run_s = (
-        member.run_s
-        if job is None
-        else (job.ended_at or job.suspended_at or now) - job.created_at - job.waits.total_s
-    )
-    best = (
-        moves.state.best if moves.state.best and moves.state.best.number != member.number else None
-    )
-    best = min(
-        (each for each in (best, member) if each and each.score is not None),
-        key=ranking_key(sweep),
-        default=None,
-    )
-    moves.state = replace(
-        moves.state, best=best, run_s=moves.state.run_s + max(0.0, run_s - member.run_s)
-    )
+    run_s = member.run_s
+    if job is not None:
+        stopped_at = job.ended_at or job.suspended_at or now
+        run_s = stopped_at - job.created_at - job.waits.total_s
+    # The member's new result replaces its old one, even if that was the best.
+    old_best = moves.state.best
+    contenders = [old_best] if old_best and old_best.number != member.number else []
+    contenders.append(member)
+    scored = [contender for contender in contenders if contender.score is not None]
+    best = min(scored, key=ranking_key(sweep), default=None)
+    added_run_s = max(0.0, run_s - member.run_s)
+    moves.state = replace(moves.state, best=best, run_s=moves.state.run_s + added_run_s)
     moves.members.append(replace(member, run_s=run_s))
 
 
-def _start(
+def _start_members(
     job: Job, due: Sequence[MemberObservation], places: int, moves: ExperimentDecision
 ) -> None:
-    """Fill the free places, with members that wait at a rung first."""
+    """Fill the sweep's free ``places``: first with members that are ``due``, then with new ones."""
     stop_at = list_rung_steps(job)[moves.state.rung]
     places = max(0, places)
-    for member, old in due[:places]:
+    for member, old_job in due[:places]:
         active = replace(member, status=MemberStatus.ACTIVE)
-        if old is None or (old.member_of != job.id and old.state is not JobState.SUCCEEDED):
-            moves.starts.append(
-                MemberStart(
-                    replace(active, run_s=0.0), member_spec(job.spec, member.number), stop_at, old
-                )
-            )
-            continue
-        moves.members.append(active)
-        moves.promotions[old.id] = stop_at
-    numbers = range(
-        moves.state.started, min(moves.state.total, moves.state.started + max(0, places - len(due)))
-    )
-    moves.starts += [
-        MemberStart(
-            ExperimentMember(n, member_name(job.spec, str(n))), member_spec(job.spec, n), stop_at
-        )
-        for n in numbers
-    ]
-    moves.state = replace(moves.state, started=moves.state.started + len(numbers))
+        # It needs a new job if its own was deleted, or is unfinished and of a retried sweep.
+        if old_job is None or (
+            old_job.member_of != job.id and old_job.state is not JobState.SUCCEEDED
+        ):
+            spec = member_spec(job.spec, member.number)
+            start = MemberStart(replace(active, run_s=0.0), spec, stop_at, follows=old_job)
+            moves.starts.append(start)
+        else:
+            moves.members.append(active)
+            moves.promotions[old_job.id] = stop_at
+    places_for_new = max(0, places - len(due))
+    first_number = moves.state.started
+    numbers = range(first_number, min(moves.state.total, first_number + places_for_new))
+    for number in numbers:
+        member = ExperimentMember(number, member_name(job.spec, str(number)))
+        moves.starts.append(MemberStart(member, member_spec(job.spec, number), stop_at))
+    moves.state = replace(moves.state, started=first_number + len(numbers))
 
 
-def _judge(
+def _judge_rung(
     job: Job,
     sweep: Sweep,
     everyone: Sequence[ExperimentMember],
     moves: ExperimentDecision,
     now: float,
 ) -> None:
-    """All members of a rung have their result. Promote the best, or end the sweep."""
+    """Promote the best members of a rung, or end the sweep. All must have their result."""
     state = moves.state
-    steps = list_rung_steps(job)
+    rung_steps = list_rung_steps(job)
     rivals = sorted(
         (member for member in everyone if member.rung == state.rung), key=ranking_key(sweep)
     )
     scored = [member for member in rivals if member.score is not None]
-    if not (scored and sweep.halving and steps[state.rung] is not None):
+    if not scored or not sweep.halving or rung_steps[state.rung] is None:  # no rung follows
         best = scored[0] if scored else None
-        moves.state = replace(
-            state, best=best, ending=_decide_outcome(job, sweep, best, rivals, everyone)
-        )
+        ending = _decide_outcome(job, sweep, best, rivals, everyone)
+        moves.state = replace(state, best=best, ending=ending)
         return
-    chosen = scored[: math.ceil(len(rivals) / sweep.halving.factor)]
+    next_rung = state.rung + 1
+    promoted = scored[: math.ceil(len(rivals) / sweep.halving.factor)]
+    leader = promoted[0]
     moves.members += [
-        replace(member, status=MemberStatus.DUE, rung=state.rung + 1) for member in chosen
+        replace(member, status=MemberStatus.DUE, rung=next_rung) for member in promoted
     ]
-    moves.state, goal = replace(state, rung=state.rung + 1, best=chosen[0]), steps[state.rung + 1]
+    moves.state = replace(state, rung=next_rung, best=leader)
+    next_step = rung_steps[next_rung]
+    goal = f"step {next_step:,}" if next_step else "the end"
     text = (
-        f"at step {steps[state.rung]:,}, the best {len(chosen):,} of {len(rivals):,} go on to "
-        f"{f'step {goal:,}' if goal else 'the end'}"
+        f"at step {rung_steps[state.rung]:,}, the best {len(promoted):,} of {len(rivals):,} "
+        f"go on to {goal}; {_describe_member(sweep, leader)} leads"
     )
-    moves.events.append(
-        JobEvent(
-            job.id,
-            now,
-            str(EventReason.PROMOTED),
-            f"{text}; {_describe_member(sweep, chosen[0])} leads",
-        )
-    )
+    moves.events.append(JobEvent(job.id, now, str(EventReason.PROMOTED), text))
 
 
 def _decide_outcome(
@@ -213,52 +206,46 @@ def _decide_outcome(
     rivals: Sequence[ExperimentMember],
     everyone: Sequence[ExperimentMember],
 ) -> ExperimentOutcome:
-    failed = sum(member.status is MemberStatus.FAILED for member in everyone)
-    advice = _see_failed(
-        job, can_retry=any(member.status is MemberStatus.FAILED for member in rivals)
-    )
-    failures = (
-        f"{failed:,} of {len(everyone):,} members failed or were cancelled. {advice}"
-        if failed
-        else ""
-    )
+    """Return how a sweep ends. ``rivals``: the members of its last rung.
+
+    It succeeds if it has a best member, or if it has no metric and no member has failed.
+    """
+    failed_count = sum(1 for member in everyone if member.status is MemberStatus.FAILED)
+    failures = ""
+    if failed_count:
+        can_retry = any(member.status is MemberStatus.FAILED for member in rivals)
+        advice = _advise_on_failed(job, can_retry)
+        failures = (
+            f"{failed_count:,} of {len(everyone):,} members failed or were cancelled. {advice}"
+        )
     if best is not None:
-        empty = sum(
-            member.status is MemberStatus.SETTLED and member.score is None for member in everyone
-        )
-        text = (
-            f"{_describe_member(sweep, best)} is the best of {len(everyone):,}"
-            + f". {empty:,} had NaN or no value" * bool(empty)
-        )
-        return ExperimentOutcome(
-            JobState.SUCCEEDED, Reason.COMPLETED, ". ".join(filter(None, (text, failures)))
-        )
-    if sweep.metric is None and not failed:
-        return ExperimentOutcome(
-            JobState.SUCCEEDED, Reason.COMPLETED, f"all {len(everyone):,} members succeeded"
-        )
-    if sweep.metric is None or not (
-        settled := [member for member in rivals if member.status is MemberStatus.SETTLED]
-    ):
-        return ExperimentOutcome(JobState.FAILED, Reason.MEMBERS_FAILED, failures)
-    if any(member.step is not None for member in settled):
+        text = f"{_describe_member(sweep, best)} is the best of {len(everyone):,}"
+        unscored = [
+            one for one in everyone if one.status is MemberStatus.SETTLED and one.score is None
+        ]
+        if unscored:
+            text += f". {len(unscored):,} had NaN or no value"
+        if failures:
+            text += f". {failures}"
+        return ExperimentOutcome(JobState.SUCCEEDED, Reason.COMPLETED, text)
+    if sweep.metric is None and not failed_count:
+        text = f"all {len(everyone):,} members succeeded"
+        return ExperimentOutcome(JobState.SUCCEEDED, Reason.COMPLETED, text)
+    settled = [member for member in rivals if member.status is MemberStatus.SETTLED]
+    if sweep.metric is None or not settled:
+        text = failures
+    elif any(member.step is not None for member in settled):  # they did report the metric
         whom = "all members" if len(rivals) == len(everyone) else "the members that were promoted"
-        return ExperimentOutcome(
-            JobState.FAILED,
-            Reason.MEMBERS_FAILED,
-            f"{sweep.metric.name} is NaN or infinite in {whom}; try other values",
+        text = f"{sweep.metric.name} is NaN or infinite in {whom}; try other values"
+    else:
+        step = list_rung_steps(job)[settled[0].rung]
+        when = f" by step {step:,}" if step else ""
+        text = (
+            f"no member reported the metric {sweep.metric.name!r}{when}. "
+            "Pass it to `run.step`, or correct sweep.metric.name. "
+            f"`keepstep metrics {settled[0].job_id}` shows what one has"
         )
-    step = list_rung_steps(job)[settled[0].rung]
-    when = f" by step {step:,}" if step else ""
-    remedy = (
-        "Pass it to `run.step`, or correct sweep.metric.name. "
-        f"`keepstep metrics {settled[0].job_id}` shows what one has"
-    )
-    return ExperimentOutcome(
-        JobState.FAILED,
-        Reason.MEMBERS_FAILED,
-        f"no member reported the metric {sweep.metric.name!r}{when}. {remedy}",
-    )
+    return ExperimentOutcome(JobState.FAILED, Reason.MEMBERS_FAILED, text)
 
 
 def _describe_member(sweep: Sweep, member: ExperimentMember) -> str:
@@ -272,8 +259,8 @@ def _describe_member(sweep: Sweep, member: ExperimentMember) -> str:
     )
 
 
-def _see_failed(job: Job, can_retry: bool = True) -> str:
-    return (
-        f"`keepstep ls --member-of {job.id}` shows why"
-        + f", and `keepstep retry {job.id}` runs them again" * can_retry
-    )
+def _advise_on_failed(job: Job, can_retry: bool = True) -> str:
+    advice = f"`keepstep ls --member-of {job.id}` shows why"
+    if can_retry:
+        advice += f", and `keepstep retry {job.id}` runs them again"
+    return advice

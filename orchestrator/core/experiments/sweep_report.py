@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from keepstep.common.formatting.units import format_money
-from keepstep.schemas import Chart, Findings
+from keepstep.schemas import Chart, Findings, Table
 from orchestrator.core.experiments.decision import MemberObservation
 from orchestrator.core.experiments.findings import build_findings, build_line, build_table, share
 from orchestrator.core.experiments.sweep import list_rung_steps
@@ -15,6 +15,7 @@ from orchestrator.core.ledger.totals import LedgerTotals
 from orchestrator.core.model.entities import Job
 from orchestrator.core.model.holds import is_paused_at_rung
 from orchestrator.core.model.states import JobState
+from orchestrator.core.spec.experiments import Sweep
 from orchestrator.core.spec.sweep_values import member_values
 
 CURVES = 8
@@ -41,82 +42,87 @@ def sweep_findings(
     state = job.set_state
     assert sweep is not None
     assert state is not None
-    members = [_member(job, seen, costs) for seen in ranked]
-    metric = [sweep.metric.name] if sweep.metric else []
-    rows = [
-        [
-            m["name"],
-            *m["values"].values(),
-            *[m["score"]] * len(metric),
-            m["step"],
-            m["state"],
-            m["cost"] and format_money(m["cost"], currency),
-        ]
-        for m in members
-    ]
-    title = "Members, the best first" if metric else "Members"
-    direction = [
-        f"A {'higher' if each.goal == 'maximize' else 'lower'} {each.name} is better."
-        for each in [sweep.metric]
-        if each
-    ]
-    notes = direction + [
-        f"The table shows the first {len(ranked):,} of {state.started:,} members."
-    ] * (len(ranked) < state.started)
-    if job.parent:
-        notes.append(
-            f"The totals of steps and cost leave out {job.parent}, which this sweep retries."
-        )
-    if sweep.halving and (steps := [f"{step:,}" for step in list_rung_steps(job) if step]):
-        full = state.total * (
-            (job.spec.success.steps or 0) - (job.origin.step if job.origin else 0)
-        )
-        notes.append(
-            f"Halving compares the members at step {', '.join(steps)}, "
-            f"and 1 in {sweep.halving.factor} goes on, rounded up."
-        )
-        notes.append(
-            f"It has run {costs[job.id].steps:,.0f} steps, "
-            f"{share(costs[job.id].steps / max(1, full))} of a full sweep."
-        )
+    members = [_build_member_entry(job, observed, costs) for observed in ranked]
     lines = [
         build_line(name, ((point.step, point.value) for point in curve))
         for name, curve in curves.items()
         if curve
     ]
-    best = next(
-        (member for member in members if state.best and member["job_id"] == state.best.job_id), None
-    )
+    charts = []
+    if sweep.metric and lines:
+        name = sweep.metric.name
+        charts.append(Chart(title=f"{name} of the best members", x="step", y=name, lines=lines))
+    best = None
+    if state.best:
+        best = next((member for member in members if member["job_id"] == state.best.job_id), None)
+    steps_run = costs[job.id].steps
     return build_findings(
         VERDICTS.get(job.state, "running"),
         f"{job.message.rstrip('.')}.",
-        notes=notes,
-        tables=[
-            build_table(
-                title, ["member", *sweep.parameters, *metric, "step", "state", "cost"], rows
-            )
-        ],
-        charts=[
-            Chart(title=f"{name} of the best members", x="step", y=name, lines=lines)
-            for name in metric
-            if lines
-        ],
-        data={"best": best, "members": members, "steps": round(costs[job.id].steps)},
+        notes=_write_notes(job, len(ranked), steps_run),
+        tables=[_build_member_table(sweep, members, currency)],
+        charts=charts,
+        data={"best": best, "members": members, "steps": round(steps_run)},
     )
 
 
-def _member(
-    sweep: Job, seen: MemberObservation, costs: Mapping[str, LedgerTotals]
+def _build_member_table(
+    sweep: Sweep, members: Sequence[dict[str, Any]], currency: str | None
+) -> Table:
+    """Build a table with one row per member. It has a score only if the sweep has a metric."""
+    rows = []
+    for member in members:
+        row = [member["name"], *member["values"].values()]
+        if sweep.metric:
+            row.append(member["score"])
+        cost = format_money(member["cost"], currency) if member["cost"] else member["cost"]
+        rows.append([*row, member["step"], member["state"], cost])
+    title = "Members, the best first" if sweep.metric else "Members"
+    metric_columns = [sweep.metric.name] if sweep.metric else []
+    columns = ["member", *sweep.parameters, *metric_columns, "step", "state", "cost"]
+    return build_table(title, columns, rows)
+
+
+def _write_notes(job: Job, shown_count: int, steps_run: float) -> list[str]:
+    """Return the notes below a sweep's table, which has ``shown_count`` members."""
+    sweep = job.spec.sweep
+    state = job.set_state
+    assert sweep is not None
+    assert state is not None
+    notes = []
+    if sweep.metric:
+        direction = "higher" if sweep.metric.goal == "maximize" else "lower"
+        notes.append(f"A {direction} {sweep.metric.name} is better.")
+    if shown_count < state.started:
+        notes.append(f"The table shows the first {shown_count:,} of {state.started:,} members.")
+    if job.parent:
+        notes.append(
+            f"The totals of steps and cost leave out {job.parent}, which this sweep retries."
+        )
+    rung_steps = [f"{step:,}" for step in list_rung_steps(job) if step]
+    if sweep.halving and rung_steps:
+        start_step = job.origin.step if job.origin else 0
+        steps_without_halving = state.total * ((job.spec.success.steps or 0) - start_step)
+        notes.append(
+            f"Halving compares the members at step {', '.join(rung_steps)}, "
+            f"and 1 in {sweep.halving.factor} goes on, rounded up."
+        )
+        notes.append(
+            f"It has run {steps_run:,.0f} steps, "
+            f"{share(steps_run / max(1, steps_without_halving))} of a full sweep."
+        )
+    return notes
+
+
+def _build_member_entry(
+    sweep: Job, observed: MemberObservation, costs: Mapping[str, LedgerTotals]
 ) -> dict[str, Any]:
+    """Return a member's entry for the report's ``data``, with its state in the report's words."""
     assert sweep.spec.sweep is not None
-    member, job = seen
+    member, job = observed
     state = "deleted" if job is None else job.state.value
-    if (
-        job is not None
-        and job.stop_at is not None
-        and member.score is not None
-        and member.rung < (sweep.set_state or member).rung
-    ):
+    is_left_behind = sweep.set_state is not None and member.rung < sweep.set_state.rung
+    if job is not None and job.stop_at is not None and member.score is not None and is_left_behind:
         state = "not promoted"
     elif job is not None and is_paused_at_rung(job):
         state = "at its rung"

@@ -25,8 +25,8 @@ from workers.contract.messages import Incident, RankReport
 from workers.contract.timesheet import Bucket
 
 RESTARTS = 3  # for the kill of a study, and for real failures
-# Per failure: Kokolis et al., "Revisiting Reliability in Large-Scale ML Research Clusters", HPCA
-# 2025.
+# Node hours per failure, from Kokolis et al., "Revisiting Reliability in Large-Scale ML Research
+# Clusters", HPCA 2025.
 PRIOR_NODE_HOURS = 24_000 / 6.5
 FEWEST_TIMED = 5  # steps
 
@@ -64,13 +64,12 @@ class ClusterReliability:
 
     @property
     def note(self) -> str:
-        seen = (
-            f"{self.failures} failure{'s' * (self.failures != 1)} in {self.node_hours:,.1f} node "
-            "hours of the last 30 days"
-        )
+        """The sentences with which a report explains its failure rate."""
+        noun = "failure" if self.failures == 1 else "failures"
+        history = f"{self.failures} {noun} in {self.node_hours:,.1f} node hours of the last 30 days"
         rate = f"one failure in {1 / self.failures_per_node_hour:,.0f} node hours"
         return (
-            f"This cluster had {seen}. Together with a published rate, "
+            f"This cluster had {history}. Together with a published rate, "
             f"which counts as one failure, KeepStep expects {rate}."
         )
 
@@ -114,26 +113,20 @@ class TrialResult:
 
     @property
     def hourly(self) -> float | None:
-        """The price of its nodes; None unless all have one."""
+        """The price per hour of its nodes; None unless all have one."""
         cost = self.totals.cost()
         held_s = self.totals.held_s
-        return (
-            cost / held_s * HOUR
-            if cost is not None and held_s and not self.totals.missing_prices
-            else None
-        )
+        if cost is None or not held_s or self.totals.missing_prices:
+            return None
+        return cost / held_s * HOUR
 
     @property
     def recovery_s(self) -> float | None:
-        """How long it took to recover from the study's kill."""
-        return next(
-            (
-                each.recovery_seconds
-                for each in self.incidents
-                if each.drill and each.recovery_seconds is not None
-            ),
-            None,
-        )
+        """How long it took to recover from the study's kill, which counts as a drill."""
+        for incident in self.incidents:
+            if incident.drill and incident.recovery_seconds is not None:
+                return incident.recovery_seconds
+        return None
 
     @property
     def recovery_failed(self) -> bool:
@@ -145,27 +138,19 @@ class TrialResult:
 
     @property
     def failure(self) -> str | None:
-        """Why an ended trial is of no use.
-
-        A shell script may fail after the last step, because the trial's end skips code.
-        """
+        """Why an ended trial is of no use; None if it is usable."""
         job = self.job
-        is_whole = (
+        ran_without_steps = job.spec.trial and job.started_at and not job.best_step
+        if ran_without_steps and job.state is not JobState.FAILED:
+            when = " within timeouts.start_s" if job.state is JobState.CANCELLED else ""
+            remedy = "Call `run.restore` and `run.step`, or add KeepStep's callback."
+            return f"{job.name} reported no step{when}. {remedy}"
+        has_all_steps = (
             job.spec.trial is not None
             and (job.best_step or 0) >= self.first_step + job.spec.trial.steps
         )
-        if (
-            job.spec.trial
-            and not job.best_step
-            and job.started_at
-            and job.state is not JobState.FAILED
-        ):
-            remedy = "Call `run.restore` and `run.step`, or add KeepStep's callback."
-            return (
-                f"{job.name} reported no "
-                f"step{' within timeouts.start_s' * (job.state is JobState.CANCELLED)}. {remedy}"
-            )
-        if job.state is JobState.SUCCEEDED or (job.state is JobState.FAILED and is_whole):
+        # A shell script may fail after the last step, because the trial's end skips code.
+        if job.state is JobState.SUCCEEDED or (job.state is JobState.FAILED and has_all_steps):
             return None
         if job.reason == Reason.RUN_TIMEOUT:
             return (
@@ -193,6 +178,7 @@ class TrialTiming:
     data_wait: float | None
 
     def seconds_for(self, steps: float) -> float:
+        """Return how long a whole run of ``steps`` takes. The first step is part of ``start_s``."""
         return self.start_s + max(0.0, steps - 1) * self.step_s + self.end_s
 
 
@@ -226,16 +212,18 @@ class StudyContext:
         return self.spec.study
 
     def run(self, name: str, **trial: Any) -> TrialResult:
-        """Return an ended trial.
+        """Return the result of the trial ``name``, or ask for that trial to be run.
 
-        Raises TrialNeededError until then. ``trial``: changes to that section of its spec.
+        Until it has ended, this raises TrialNeededError. The study's rule then starts it, and later
+        evaluates the study again from its beginning. ``trial``: changes to that section of its
+        spec.
         """
-        if name not in self.ended:
-            raise TrialNeededError(
-                name,
-                with_changes(self.planned[name], {"trial": trial}) if trial else self.planned[name],
-            )
-        return self.ended[name]
+        if name in self.ended:
+            return self.ended[name]
+        spec = self.planned[name]
+        if trial:
+            spec = with_changes(spec, {"trial": trial})
+        raise TrialNeededError(name, spec)
 
 
 def study_name(spec: JobSpec, study: Study) -> str:
@@ -249,9 +237,9 @@ def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
     ``trial``: more fields of that section. Raises InvalidSpecError. The trial keeps its number of
     ranks, survives NaN, need not finish the job's work, and stays out of the job's storage.
     """
-    snapshots = 1 if trial.get("fingerprints") else spec.checkpoint.snapshot_every_steps
-    checkpoint = CheckpointSection(every_steps=None, snapshot_every_steps=snapshots)
-    plain: dict[str, Any] = {
+    snapshot_every_steps = 1 if trial.get("fingerprints") else spec.checkpoint.snapshot_every_steps
+    checkpoint = CheckpointSection(every_steps=None, snapshot_every_steps=snapshot_every_steps)
+    cleared_fields: dict[str, Any] = {
         "study": None,
         "after": (),
         "max_cost": None,
@@ -259,6 +247,7 @@ def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
         "outputs": {},
         "checkpoint": checkpoint,
     }
+    max_user_errors = spec.restart.max_user_errors
     changes = {
         "name": member_name(spec, f"{study.kind}-{name}"),
         "trial": {"steps": study.steps, "seed": study.seed, **trial},
@@ -267,12 +256,10 @@ def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
             "stop_on_nan": False,
             "max_infrastructure": max(spec.restart.max_infrastructure, RESTARTS),
         },
-        "restart.max_user_errors": 0
-        if spec.restart.max_user_errors == "auto"
-        else spec.restart.max_user_errors,
+        "restart.max_user_errors": 0 if max_user_errors == "auto" else max_user_errors,
         "timeouts.run_hours": study.minutes / 60,
     }
-    return with_changes(spec.model_copy(update=plain), changes)
+    return with_changes(spec.model_copy(update=cleared_fields), changes)
 
 
 def measure_timing(trial: TrialResult) -> TrialTiming:
@@ -285,7 +272,7 @@ def measure_timing(trial: TrialResult) -> TrialTiming:
     was_stopped = job.reason == Reason.RUN_TIMEOUT or job.is_at_target
     if trial.failure and not (was_stopped and times):
         raise UnusableTrialError(trial.failure)
-    # In TensorFlow, only rank 0 measures it.
+    # Prefer the ranks that measure their communication. In TensorFlow, only rank 0 does.
     times = [one for one in times if one.communication is not None] or times
     steps = [step for step in map(mean_step, times) if step]
     if not steps:
@@ -294,11 +281,13 @@ def measure_timing(trial: TrialResult) -> TrialTiming:
             "Let the script train longer."
         )
     parts = MeanStep(
-        *(
-            median(getattr(step, name) for step in steps)
-            for name in ("seconds", "data_wait", "communication", "checkpoint")
-        )
+        seconds=median(step.seconds for step in steps),
+        data_wait=median(step.data_wait for step in steps),
+        communication=median(step.communication for step in steps),
+        checkpoint=median(step.checkpoint for step in steps),
     )
+    measures_communication = all(one.communication is not None for one in times)
+    measures_data_wait = all(one.data_wait is not None for one in times)
     seconds = trial.totals.seconds
     attempts = max(1, job.attempt)
     return TrialTiming(
@@ -306,12 +295,8 @@ def measure_timing(trial: TrialResult) -> TrialTiming:
         start_s=(seconds.get(Bucket.STARTUP, 0.0) + seconds.get(Bucket.FIRST_STEP, 0.0)) / attempts,
         end_s=0.0 if was_stopped else seconds.get(Bucket.ENDING, 0.0) / attempts,
         parts=parts,
-        communication=None
-        if any(one.communication is None for one in times)
-        else parts.communication / parts.seconds,
-        data_wait=None
-        if any(one.data_wait is None for one in times)
-        else parts.data_wait / parts.seconds,
+        communication=parts.communication / parts.seconds if measures_communication else None,
+        data_wait=parts.data_wait / parts.seconds if measures_data_wait else None,
     )
 
 
@@ -332,36 +317,37 @@ class MedianRange(NamedTuple):
     def plus(self, amount: float) -> MedianRange:
         return MedianRange(*(amount + each for each in self))
 
-    def in_words(self, text: Callable[[float], str | None]) -> str:
+    def in_words(self, format_value: Callable[[float], str | None]) -> str:
         """Return "12 s (11 to 14)". The ends name their units only if one differs."""
-        value, low, high = (str(text(each)) for each in self)
-        if (
-            len({each.partition(" ")[2] for each in (value, low, high)}) == 1
-            and value.count(" ") <= 1
-        ):
-            low = low.partition(" ")[0]
-            high = high.partition(" ")[0]
+        value, low, high = (str(format_value(number)) for number in self)
+        units = {text.partition(" ")[2] for text in (value, low, high)}  # all after the first space
+        if len(units) == 1 and value.count(" ") <= 1:  # a text like "1 h 5 min" must stay whole
+            low, _, _ = low.partition(" ")
+            high, _, _ = high.partition(" ")
         return value if low == high else f"{value} ({low} to {high})"
 
 
 def known_mean(values: Sequence[float | None]) -> float | None:
+    """Return the mean, or None if there are no values or any of them is unknown."""
     known = [value for value in values if value is not None]
     return fmean(known) if known and len(known) == len(values) else None
 
 
 def total_steps(spec: JobSpec, study: Study, first_step: int) -> int | None:
     """Return the steps of the full run; None if neither the study nor the job gives them."""
-    return study.total_steps or max(0, (spec.success.steps or 0) - first_step) or None
+    if study.total_steps:
+        return study.total_steps
+    remaining = (spec.success.steps or 0) - first_step
+    return remaining if remaining > 0 else None
 
 
 def flatten_row(row: Mapping[str, Any]) -> dict[str, Any]:
     """Return a row for JSON, in which each MedianRange becomes NAME, NAME_low and NAME_high."""
-    ends = {
-        f"{name}_{end}": getattr(one, end)
-        for name, one in row.items()
-        if isinstance(one, MedianRange)
-        for end in ("low", "high")
-    }
-    return {
-        name: one.value if isinstance(one, MedianRange) else one for name, one in row.items()
-    } | ends
+    values = dict(row)
+    ends = {}
+    for name, cell in row.items():
+        if isinstance(cell, MedianRange):
+            values[name] = cell.value
+            ends[f"{name}_low"] = cell.low
+            ends[f"{name}_high"] = cell.high
+    return values | ends

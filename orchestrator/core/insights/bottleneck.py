@@ -1,7 +1,6 @@
-"""Says what limits the speed of a job, and what to try next, from the recent step times of its
-ranks.
+"""Says what limits the speed of a job, and what to try next. PURE.
 
-PURE.
+It goes by the recent step times of the job's ranks.
 """
 
 from __future__ import annotations
@@ -73,7 +72,7 @@ class MeanStep:
 
     @property
     def own_work(self) -> float:
-        """Loading and computing.
+        """The seconds of a step that the rank spends on loading and computing.
 
         All ranks have the same step time, but a slow one has more work of its own.
         """
@@ -86,22 +85,25 @@ class MeanStep:
 
 def mean_step(times: StepTimes | None) -> MeanStep | None:
     """Return the mean step, or None if no step was measured."""
-    if (
-        times is None
-        or times.steps <= 0
-        or (seconds := times.seconds - times.between_steps - times.compile) <= 0
-    ):
+    if times is None or times.steps <= 0:
+        return None
+    seconds = times.seconds - times.between_steps - times.compile
+    if seconds <= 0:
         return None
     return MeanStep(
-        *(
-            (part or 0.0) / times.steps
-            for part in (seconds, times.data_wait, times.communication, times.checkpoint)
-        )
+        seconds=seconds / times.steps,
+        data_wait=(times.data_wait or 0.0) / times.steps,
+        communication=(times.communication or 0.0) / times.steps,
+        checkpoint=(times.checkpoint or 0.0) / times.steps,
     )
 
 
 def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> BottleneckVerdict:
-    """Return the verdict on the last minutes in which ``attempt`` trained."""
+    """Return what has limited the job's speed in the last minutes in which ``attempt`` trained.
+
+    That is the largest loss that reaches its threshold. If none does, it is computing, or unknown
+    if a kind of waiting is not measured.
+    """
     ranks = [rank for rank in attempt.ranks if not rank.serves] if attempt else []
     times = [
         rank.recent_times
@@ -110,30 +112,31 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> BottleneckVerdict
     ]
     steps = [step for step in map(mean_step, times) if step]
     if not steps or len(steps) < len(ranks):
-        return _too_few_steps(ranks)
-    # Longer ones include the wait for another rank's evaluation.
-    seconds = min(step.seconds for step in steps)
-    sees_waits = all(one.communication is not None for one in times)
+        return _too_few_steps_verdict(ranks)
+    # The shortest step counts, because longer ones include the wait for another rank's evaluation.
+    step_s = min(step.seconds for step in steps)
+    measures_communication = all(one.communication is not None for one in times)
     # Slow data on a few ranks shows as a slow rank, but only if we see the others wait.
-    data_wait = (median_low if sees_waits else max)([step.data_wait for step in steps])
+    data_waits = [step.data_wait for step in steps]
+    data_wait = median_low(data_waits) if measures_communication else max(data_waits)
     losses = [
-        _data(data_wait / seconds, spec),
-        _checkpoint(max(step.checkpoint for step in steps) / seconds, spec),
+        _data_verdict(data_wait / step_s, spec),
+        _checkpoint_verdict(max(step.checkpoint for step in steps) / step_s, spec),
     ]
-    if sees_waits and len(ranks) > 1:
+    if measures_communication and len(ranks) > 1:
         # The rank that arrives last waits only for the network.
         losses += [
-            _communication(min(step.communication for step in steps) / seconds),
-            _slow_rank(ranks, steps, seconds),
+            _communication_verdict(min(step.communication for step in steps) / step_s),
+            _slow_rank_verdict(ranks, steps, step_s),
         ]
-    found = [loss for loss in losses if (loss.share or 0.0) >= THRESHOLDS[loss.kind]]
-    if found:
-        return max(found, key=lambda loss: loss.share or 0.0)
+    notable_losses = [loss for loss in losses if (loss.share or 0.0) >= THRESHOLDS[loss.kind]]
+    if notable_losses:
+        return max(notable_losses, key=lambda loss: loss.share or 0.0)
     if any(one.data_wait is None for one in times):
         return _missing_signal_verdict("data", select_advice(spec).measure_data)
-    if not sees_waits:
+    if not measures_communication:
         return _missing_signal_verdict("communication", select_advice(spec).measure_communication)
-    share = min(1.0, median(step.compute for step in steps) / seconds)
+    share = min(1.0, median(step.compute for step in steps) / step_s)
     message = (
         f"Computing takes {format_percent(share)} of each step. Little time is lost to waiting."
     )
@@ -141,7 +144,10 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> BottleneckVerdict
 
 
 def _advise_on_size(attempt: Attempt | None, spec: JobSpec) -> str:
-    """Never suggest a larger job to one that may not use the GPUs that it has."""
+    """Return the advice for a job that is limited by computing.
+
+    Never suggest a larger job to one that may not use the GPUs that it has.
+    """
     meter = attempt.meter if attempt else None
     if meter is not None and meter.idle_gpus:
         return USE_ALL_GPUS
@@ -150,11 +156,13 @@ def _advise_on_size(attempt: Attempt | None, spec: JobSpec) -> str:
     return "`keepstep study scaling` shows whether a larger job would pay off."
 
 
-def _data(share: float, spec: JobSpec) -> BottleneckVerdict:
-    return _loss(BottleneckKind.DATA, "Waiting for data", share, select_advice(spec).faster_data)
+def _data_verdict(share: float, spec: JobSpec) -> BottleneckVerdict:
+    return _loss_verdict(
+        BottleneckKind.DATA, "Waiting for data", share, select_advice(spec).faster_data
+    )
 
 
-def _communication(share: float) -> BottleneckVerdict:
+def _communication_verdict(share: float) -> BottleneckVerdict:
     advice = (
         "Exchange gradients less often: use larger batches, "
         "or accumulate gradients under no_sync()."
@@ -163,54 +171,60 @@ def _communication(share: float) -> BottleneckVerdict:
         " If batches differ in length, balance them first: "
         "ranks that take turns at being late look the same."
     )
-    return _loss(BottleneckKind.COMMUNICATION, "Communication between ranks", share, advice)
+    return _loss_verdict(BottleneckKind.COMMUNICATION, "Communication between ranks", share, advice)
 
 
-def _checkpoint(share: float, spec: JobSpec) -> BottleneckVerdict:
+def _checkpoint_verdict(share: float, spec: JobSpec) -> BottleneckVerdict:
     advice = (
         "Save less often: check checkpoint.every_steps, checkpoint.every_seconds and the "
         "script's own saves."
     )
     if spec.checkpoint.snapshot_every_steps != "auto":
         advice = "Set checkpoint.snapshot_every_steps to auto, which keeps snapshots near 1 %."
-    return _loss(BottleneckKind.CHECKPOINT, "Saving the training state", share, advice)
+    return _loss_verdict(BottleneckKind.CHECKPOINT, "Saving the training state", share, advice)
 
 
-def _loss(kind: BottleneckKind, subject: str, share: float, advice: str) -> BottleneckVerdict:
+def _loss_verdict(
+    kind: BottleneckKind, subject: str, share: float, advice: str
+) -> BottleneckVerdict:
     share = min(1.0, share)
     return BottleneckVerdict(
         kind, f"{subject} takes {format_percent(share)} of each step.", advice, share
     )
 
 
-def _slow_rank(
-    ranks: Sequence[RankReport], steps: Sequence[MeanStep], seconds: float
+def _slow_rank_verdict(
+    ranks: Sequence[RankReport], steps: Sequence[MeanStep], step_s: float
 ) -> BottleneckVerdict:
+    """Return the verdict that the job waits for the rank with the most work of its own.
+
+    ``steps``: the mean step of each rank. The caller decides whether the share is large enough.
+    """
     rank, slow = max(zip(ranks, steps, strict=True), key=lambda pair: pair[1].own_work)
     others = [step for step in steps if step is not slow]
-    usual = median_low(step.own_work for step in others)
+    usual_work_s = median_low(step.own_work for step in others)
     # A barrier in the script looks like work. So the others must also be seen to wait.
-    late = min(
-        slow.own_work - usual, median(step.communication for step in others) - slow.communication
-    )
-    share = min(1.0, late / seconds)
+    others_wait_s = median(step.communication for step in others) - slow.communication
+    delay_s = min(slow.own_work - usual_work_s, others_wait_s)
+    share = min(1.0, delay_s / step_s)
     node = rank.place.label
     message = (
         f"Rank {rank.rank} on node {node} needs {format_duration(slow.own_work)} per step, "
-        f"and a typical rank {format_duration(usual)}. "
+        f"and a typical rank {format_duration(usual_work_s)}. "
     )
     message += f"Waiting for it takes {format_percent(share)} of each step."
     advice = (
         f"Unless your script gives this rank more work, check its node: `keepstep node get {node}`."
     )
-    if slow.data_wait - median_low(step.data_wait for step in others) > late / 2:
+    extra_data_wait_s = slow.data_wait - median_low(step.data_wait for step in others)
+    if extra_data_wait_s > delay_s / 2:  # data explains most of the delay
         advice = (
             f"This rank waits longer for data. Check the disk and the free CPUs of node {node}."
         )
     return BottleneckVerdict(BottleneckKind.SLOW_RANK, message, advice, share, rank.rank, node)
 
 
-def _too_few_steps(ranks: Sequence[RankReport]) -> BottleneckVerdict:
+def _too_few_steps_verdict(ranks: Sequence[RankReport]) -> BottleneckVerdict:
     if not ranks:
         return BottleneckVerdict(
             BottleneckKind.UNKNOWN, "No rank has started, so there are no step times.", ""

@@ -38,6 +38,7 @@ def advise_after_failure(job: Job) -> str | None:
 
 
 def _is_user_error(job: Job) -> bool:
+    """Return whether the job failed by its own fault. After many failures, the last one decides."""
     if job.reason in REPEATED_FAILURE_REASONS and job.failures:
         return job.failures[-1].kind in USER_CLASSES
     return job.reason in USER_REASONS

@@ -140,6 +140,7 @@ class FeedCounts:
     nodes: int
 
     def count(self, topic: str) -> int:
+        """Return the number of job events that belong to a ``FeedTopic``."""
         return sum(count for reason, count in self.events.items() if NOTABLE[reason].topic == topic)
 
 
@@ -152,18 +153,21 @@ def rank_overview(newest: Sequence[FeedItem]) -> list[FeedItem]:
 
     ``newest``: one item per job and reason, and up to two per reason of nodes.
     """
-    times = {(item.job_id, item.reason): item.at for item in newest}
+    time_by_job_and_reason = {(item.job_id, item.reason): item.at for item in newest}
 
     def is_over(item: FeedItem) -> bool:
         trains_again = NOTABLE[item.reason].topic is FeedTopic.FAILURES and item.state in (
             JobState.RUNNING,
             JobState.SUCCEEDED,
         )
-        has_ended = times.get((item.job_id, ENDED_BY.get(item.reason, "")), 0.0) > item.at
-        # An unreachable job keeps its state.
+        ending_reason = ENDED_BY.get(item.reason, "")
+        has_ended = time_by_job_and_reason.get((item.job_id, ending_reason), 0.0) > item.at
+        # An unreachable job keeps its state, so RUNNING proves nothing for it.
         return item.is_over or has_ended or (trains_again and item.reason != Reason.UNREACHABLE)
 
-    def order(item: FeedItem) -> tuple[float, ...]:
+    def sort_key(item: FeedItem) -> tuple[float, ...]:
+        # Open trouble comes first, then jobs before nodes, bad before warnings, live jobs before
+        # ended ones, and the newest first.
         is_final = item.state is not None and item.state.final
         return (
             item.is_over,
@@ -174,4 +178,4 @@ def rank_overview(newest: Sequence[FeedItem]) -> list[FeedItem]:
         )
 
     items = [replace(item, is_over=is_over(item)) for item in newest if item.reason in TROUBLE]
-    return sorted(items, key=order)[:OVERVIEW_ROWS]
+    return sorted(items, key=sort_key)[:OVERVIEW_ROWS]

@@ -52,51 +52,43 @@ class GpuSample:
 def assign_jobs(usage: Mapping[str, Usage], world: ClusterView) -> dict[str, Usage]:
     """Return ``usage``, which is by node id, with the job of each GPU on which ranks run."""
     nodes = {node.id: node for node in world.nodes or ()}
-    owners: dict[tuple[str, int], str] = {}
+    job_by_gpu: dict[tuple[str, int], str] = {}  # by node id and GPU number
     for attempt in world.attempts.values():
         if attempt.state is not AttemptState.ACTIVE or not attempt.gpus_per_node:
             continue
-        held = {place.node_id for place in attempt.nodes}
+        held_ids = {place.node_id for place in attempt.nodes}
         for rank in attempt.ranks:
-            if (
-                rank.local_rank == 0
-                and rank.node_id in held
-                and rank.node_id in usage
-                and rank.node_id in nodes
-            ):
+            if rank.local_rank != 0:  # the first rank of a node names all the job's GPUs there
+                continue
+            node_id = rank.node_id
+            if node_id in held_ids and node_id in usage and node_id in nodes:
                 gpus = _select_gpus(
-                    usage[rank.node_id].gpus,
-                    nodes[rank.node_id],
-                    attempt.gpus_per_node,
-                    rank.node_gpus,
+                    usage[node_id].gpus, nodes[node_id], attempt.gpus_per_node, rank.node_gpus
                 )
-                owners |= {(rank.node_id, gpu.index): attempt.job_id for gpu in gpus}
-    return {
-        node_id: replace(
-            sample,
-            gpus=tuple(
-                replace(gpu, job_id=owners.get((node_id, gpu.index))) for gpu in sample.gpus
-            ),
-        )
-        for node_id, sample in usage.items()
-    }
+                job_by_gpu |= {(node_id, gpu.index): attempt.job_id for gpu in gpus}
+    assigned = {}
+    for node_id, sample in usage.items():
+        gpus = [replace(gpu, job_id=job_by_gpu.get((node_id, gpu.index))) for gpu in sample.gpus]
+        assigned[node_id] = replace(sample, gpus=tuple(gpus))
+    return assigned
 
 
 def _select_gpus(
-    seen: Sequence[GpuUsage], node: Node, count: int, names: Sequence[str]
+    measured: Sequence[GpuUsage], node: Node, count: int, names: Sequence[str]
 ) -> Sequence[GpuUsage]:
-    """Return the GPUs of a job that holds ``count`` of them.
+    """Return those of a node's ``measured`` GPUs that belong to a job with ``count`` GPUs there.
 
-    ``names``: numbers, UUIDs or the starts of UUIDs.
+    ``names``: the job's GPUs as numbers, UUIDs or the starts of UUIDs.
     """
-    if count == node.gpus == len(seen):
-        return seen
+    if count == node.gpus == len(measured):  # the job has them all
+        return measured
     uuids = tuple(name for name in names if name.startswith("GPU-"))
-    # The driver may renumber the others when a GPU disappears.
-    numbers = names if len(seen) >= node.gpus else ()
-    return [gpu for gpu in seen if str(gpu.index) in numbers or (gpu.uuid or "").startswith(uuids)][
-        :count
+    # Numbers are unreliable if a GPU has disappeared, because the driver may renumber the others.
+    numbers = names if len(measured) >= node.gpus else ()
+    named = [
+        gpu for gpu in measured if str(gpu.index) in numbers or (gpu.uuid or "").startswith(uuids)
     ]
+    return named[:count]
 
 
 def track_unused_gpus(
@@ -119,7 +111,10 @@ def track_unused_gpus(
 
 
 def find_idle_gpus(since: Mapping[HeldGpu, float], now: float) -> dict[str, IdleGpus]:
-    """Return the GPUs that have been unused for ``IDLE_AFTER_S``, by job id."""
+    """Return the GPUs that have been unused for ``IDLE_AFTER_S``, by job id and node id.
+
+    ``since``: from ``track_unused_gpus``.
+    """
     idle: dict[str, IdleGpus] = {}
     for gpu, at in since.items():
         if now - at >= IDLE_AFTER_S:
@@ -159,9 +154,9 @@ def summarize_gpus(gpus: Sequence[GpuUsage], at: float) -> GpuSample:
 
 def _summarize(readings: Iterable[float | None]) -> PercentRange | None:
     percents = [reading for reading in readings if reading is not None and 0 <= reading <= 100]
-    return (
-        PercentRange(round(fmean(percents), 1), min(percents), max(percents)) if percents else None
-    )
+    if not percents:
+        return None
+    return PercentRange(mean=round(fmean(percents), 1), low=min(percents), high=max(percents))
 
 
 def history_slot(at: float) -> int:
@@ -176,6 +171,7 @@ def history_slot(at: float) -> int:
     while level < TOP_LEVEL and tick % 2 == 0:
         tick //= 2
         level += 1
+    # Below the top level, only odd ticks remain, so halving them numbers the level's samples.
     turn = tick if level == TOP_LEVEL else tick // 2
     return level * SLOTS_PER_LEVEL + turn % SLOTS_PER_LEVEL
 
@@ -185,4 +181,5 @@ def is_gap(earlier: float, later: float, newest: float) -> bool:
 
     All are Unix times.
     """
-    return later - earlier > 3 * max(SAMPLE_S, (newest - earlier) / SLOTS_PER_LEVEL)
+    expected_spacing_s = max(SAMPLE_S, (newest - earlier) / SLOTS_PER_LEVEL)  # see ``history_slot``
+    return later - earlier > 3 * expected_spacing_s

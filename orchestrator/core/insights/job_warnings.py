@@ -31,50 +31,52 @@ def deduplicate_warnings(warnings: Iterable[JobEvent]) -> list[JobEvent]:
     A text that several nodes or attempts reported appears once.
     """
     texts = defaultdict[str, set[str]](set)
-    found = []
+    unique = []
     for warning in warnings:
-        known = texts[warning.reason]
-        if warning.message not in known and len(known) < MAX_PER_REASON:
-            known.add(warning.message)
-            found.append(warning)
-    return found
+        seen_texts = texts[warning.reason]
+        if warning.message not in seen_texts and len(seen_texts) < MAX_PER_REASON:
+            seen_texts.add(warning.message)
+            unique.append(warning)
+    return unique
 
 
 def select_job_warnings(job: Job, warnings: Sequence[JobEvent]) -> list[JobEvent]:
-    """Return what a job shows: the first warnings of each reason, but the newest of those that
-    recur.
+    """Return the warnings that a job shows: the first of each reason, or the newest if it recurs.
 
-    These say if they are over.
+    A recurring warning says so if its trouble is over.
     """
-    first = deduplicate_warnings(warning for warning in warnings if warning.reason not in RECURRING)
-    newest = deduplicate_warnings(
+    shown = deduplicate_warnings(warning for warning in warnings if warning.reason not in RECURRING)
+    newest_first = deduplicate_warnings(
         warning for warning in reversed(warnings) if warning.reason in RECURRING
-    )[::-1]
-    return first + [
-        replace(each, message=f"This is over: {each.message}")
-        if _is_over(each, job, warnings)
-        else each
-        for each in newest
-    ]
+    )
+    for warning in reversed(newest_first):
+        if _is_over(warning, job, warnings):
+            shown.append(replace(warning, message=f"This is over: {warning.message}"))
+        else:
+            shown.append(warning)
+    return shown
 
 
 def is_cured(reason: str, job: Job, warnings: Sequence[JobEvent]) -> bool:
-    """Return whether each warning of this reason had its own rollback, and the job has come past
-    all of them.
-    """
-    rollbacks = [each for each in job.protection.rollbacks if each.cause in CURED_BY[reason]]
-    # Also that of a fault which has returned and ended the job.
+    """Return whether each warning of this reason had its own rollback, which the job has passed."""
+    rollbacks = [one for one in job.protection.rollbacks if one.cause in CURED_BY[reason]]
+    # The last rollback is also left unfinished if the fault has returned and ended the job.
     if rollbacks and not rollbacks[-1].is_done:
         return False
-    passed = (each for each in rollbacks if each.is_done and _has_passed(job, each))
-    alarms = Counter((each.attempt, each.generation) for each in warnings if each.reason == reason)
-    return alarms <= Counter((each.attempt, each.generation) for each in passed)
+    passed = (one for one in rollbacks if one.is_done and _has_passed_rollback(job, one))
+    # A warning and its rollback share attempt and generation.
+    warning_counts = Counter(
+        (one.attempt, one.generation) for one in warnings if one.reason == reason
+    )
+    rollback_counts = Counter((one.attempt, one.generation) for one in passed)
+    return warning_counts <= rollback_counts
 
 
-def _has_passed(job: Job, rollback: Rollback) -> bool:
-    """Steps alone prove nothing, because a script may train on NaN for a while.
+def _has_passed_rollback(job: Job, rollback: Rollback) -> bool:
+    """Return whether the job has trained past the bad step of a rollback, and saved that state.
 
-    It gets no checkpoint then.
+    Steps alone prove nothing, because a script may train on NaN for a while. It gets no checkpoint
+    then.
     """
     is_saved = (job.checkpoint_step or 0) >= rollback.bad_step
     return job.state is JobState.SUCCEEDED or (
@@ -83,6 +85,7 @@ def _has_passed(job: Job, rollback: Rollback) -> bool:
 
 
 def _is_over(warning: JobEvent, job: Job, warnings: Sequence[JobEvent]) -> bool:
+    """Return whether a recurring warning's trouble has ended: by a rollback, or by saving again."""
     if warning.reason in CURED_BY:
         return is_cured(warning.reason, job, warnings)
     since = job.backlog.overdue_since
@@ -93,16 +96,19 @@ def select_incident_warnings(incident: Incident, warnings: Iterable[JobEvent]) -
     """Return those of a job's warnings that put the resume after ``incident`` in doubt."""
     if incident.action in (FollowUp.STOP, FollowUp.RESTART_RANK):  # nothing was restored
         return []
-    return deduplicate_warnings(warning for warning in warnings if _concerns(warning, incident))
+    return deduplicate_warnings(
+        warning for warning in warnings if _concerns_incident(warning, incident)
+    )
 
 
-def _concerns(warning: JobEvent, incident: Incident) -> bool:
-    # One resume may close the incidents of several generations.
+def _concerns_incident(warning: JobEvent, incident: Incident) -> bool:
+    """Return whether a warning puts the resume after this incident in doubt."""
+    # One resume may close the incidents of several generations, so match this one by its text.
     if warning.reason == EventReason.RESUME_DIFFERS:
         return incident.verification is Verification.DIFFERS and warning.message.startswith(
             incident.verification_detail
         )
-    affects = WARNINGS[warning.reason]
-    return affects is WarningScope.EVERY_RESUME or (
-        affects is WarningScope.ONE_RESUME and warning.generation == incident.generation
+    scope = WARNINGS[warning.reason]
+    return scope is WarningScope.EVERY_RESUME or (
+        scope is WarningScope.ONE_RESUME and warning.generation == incident.generation
     )

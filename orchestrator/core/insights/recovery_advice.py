@@ -5,7 +5,7 @@ from __future__ import annotations
 from keepstep.common.formatting.units import format_duration
 from workers.contract.messages import FollowUp, Incident
 
-# A phase must reach both.
+# A phase of a recovery gets advice only if it reaches both this time and this share of the total.
 NOTABLE_S = 3.0
 NOTABLE_SHARE = 0.25
 LOAD_LESS = (
@@ -15,32 +15,33 @@ LOAD_LESS = (
 
 
 def advise_on_recovery(incident: Incident) -> str:
-    """Return whole sentences, or an empty string if there is nothing to gain."""
+    """Return advice on how to shorten a recovery, in whole sentences; empty if there is none."""
     seconds = {name: ms / 1000 for name, ms in incident.phases_ms.items()}
-    total = sum(seconds.values())
-    least = max(NOTABLE_S, NOTABLE_SHARE * total)
-    slow = {
-        name: f"{format_duration(part)} of {format_duration(total)}"
-        for name, part in seconds.items()
-        if part >= least
+    total_s = sum(seconds.values())
+    threshold_s = max(NOTABLE_S, NOTABLE_SHARE * total_s)
+    slow_phases = {
+        name: f"{format_duration(phase_s)} of {format_duration(total_s)}"
+        for name, phase_s in seconds.items()
+        if phase_s >= threshold_s
     }
+    # Without a restore phase, the script has loaded its own checkpoint.
     resumes_itself = "load" in seconds and "restore" not in seconds
-    found = []
-    if "stop" in slow and incident.action is FollowUp.REPLACE:
-        found.append(
-            f"Getting another node ready took {slow['stop']}. "
+    advice = []
+    if "stop" in slow_phases and incident.action is FollowUp.REPLACE:
+        advice.append(
+            f"Getting another node ready took {slow_phases['stop']}. "
             "A spare (resources.spare_nodes) imports the libraries in advance."
         )
-    if "load" in slow:
+    if "load" in slow_phases:
         until = (
             "up to the end of its first step"
             if resumes_itself
             else "before KeepStep could restore its state"
         )
-        found.append(f"The script's own loading took {slow['load']}, {until}. {LOAD_LESS}.")
-    if resumes_itself and incident.lost_steps and "first_step" in slow:
-        found.append(
-            f"Repeating lost steps took {slow['first_step']}. "
+        advice.append(f"The script's own loading took {slow_phases['load']}, {until}. {LOAD_LESS}.")
+    if resumes_itself and incident.lost_steps and "first_step" in slow_phases:
+        advice.append(
+            f"Repeating lost steps took {slow_phases['first_step']}. "
             "Let the script save more often, or call run.restore and run.step."
         )
     if (
@@ -48,9 +49,9 @@ def advise_on_recovery(incident: Incident) -> str:
         and incident.recovery_seconds is None
         and incident.lost_steps is None
     ):
-        found.append(
+        advice.append(
             "KeepStep could not see where the script resumed and when it caught up, "
             "so lost steps and recovery time are unknown. "
             "To get them, call run.restore and run.step."
         )
-    return " ".join(found)
+    return " ".join(advice)

@@ -13,8 +13,10 @@ from orchestrator.core.model.entities import Job, is_training
 
 @dataclass(frozen=True)
 class WorkAtRisk:
-    """Finished steps that would be repeated, about how long they took, and where the state would
-    come from.
+    """What a failure would cost a job now.
+
+    ``steps``: finished steps that it would repeat. ``seconds``: about how long they took.
+    ``source``: where its state would come from.
     """
 
     steps: int
@@ -24,34 +26,34 @@ class WorkAtRisk:
 
 
 def estimate_work_at_risk(job: Job) -> tuple[WorkAtRisk, WorkAtRisk] | None:
-    """Return the loss for (a rank, a node).
+    """Return what the job would lose if a rank failed now, and what if a node did.
 
     None unless the job trains, and KeepStep knows from where it would resume.
     """
     report = job.protection.report
     if report is not None and report.level is not ProtectionLevel.SNAPSHOTS:
-        whole = _whole_loss(job) if report.level is ProtectionLevel.NONE else None
-        return (whole, whole) if whole else None
-    if (
-        not is_training(job)
-        or not job.step
-        or job.pace.counted_step is not None
-        or (behind := job.pace.behind) is None
-    ):
+        if report.level is not ProtectionLevel.NONE:  # the script saves its own checkpoints
+            return None
+        everything = _estimate_loss_from_start(job)
+        return (everything, everything) if everything else None
+    lag = job.pace.behind
+    if not is_training(job) or not job.step or job.pace.counted_step is not None or lag is None:
         return None
-    speed, unsaved = job.pace.steps_per_second, max(0, job.step - (job.stored_step or 0))
+    speed = job.pace.steps_per_second
+    steps_since_checkpoint = max(0, job.step - (job.stored_step or 0))
 
-    def loss(steps: int | None, source: Source) -> WorkAtRisk:
-        if steps is None or (job.stored_step and steps > unsaved):
-            steps = unsaved
+    def estimate_loss(steps: int | None, source: Source) -> WorkAtRisk:
+        """Fall back to storage if ``source`` has no state (None), or an older one."""
+        if steps is None or (job.stored_step and steps > steps_since_checkpoint):
+            steps = steps_since_checkpoint
             source = Source.STORAGE if job.stored_step else Source.NONE
         return WorkAtRisk(steps, steps / speed if speed else None, source)
 
     lacks_copy = job.copy_site is not None and not job.has_copy
-    of_node = loss(None if behind.shares_machine or lacks_copy else behind.on_peers, Source.PEER)
-    return loss(behind.in_memory, Source.MEMORY), replace(
-        of_node, shares_machine=behind.shares_machine
-    )
+    peer_lag = None if lag.shares_machine or lacks_copy else lag.on_peers
+    node_loss = replace(estimate_loss(peer_lag, Source.PEER), shares_machine=lag.shares_machine)
+    rank_loss = estimate_loss(lag.in_memory, Source.MEMORY)
+    return rank_loss, node_loss
 
 
 def find_copy_holder(job: Job) -> str | None:
@@ -61,9 +63,9 @@ def find_copy_holder(job: Job) -> str | None:
 
 
 def describe_copy(job: Job) -> str | None:
-    """Return where a job that trains on one node has its copy, or why it has none and what to do.
+    """Say where a job on one node has the copy of its snapshot, or why it has none and what to do.
 
-    Without the last period.
+    The text has no final period. None if the job needs no copy, or does not train with snapshots.
     """
     report = job.protection.report
     site = job.copy_site
@@ -95,6 +97,7 @@ def describe_copy(job: Job) -> str | None:
 
 
 def explain_missing_copy(job: Job, site: CopySite) -> str:
+    """Say why a job has no copy holder, and what to do. The text has no final period."""
     labeled = " with the job's node_labels" if job.spec.resources.node_labels else ""
     size = f"{site.memory_gb:g} GiB"
     return {
@@ -138,12 +141,13 @@ def _describe_lost_steps(job: Job, report: ProtectionReport) -> str:
         )
     if report.level is ProtectionLevel.OWN_CHECKPOINTS:
         return "A failure repeats the steps since the script's newest checkpoint"
-    loss = _whole_loss(job)
+    loss = _estimate_loss_from_start(job)
     so_far = f" and repeats {format_steps(loss.steps, loss.seconds)}" if loss else ""
     return f"After a failure, the training starts over{so_far}, unless the script resumes by itself"
 
 
-def _whole_loss(job: Job) -> WorkAtRisk | None:
+def _estimate_loss_from_start(job: Job) -> WorkAtRisk | None:
+    """Return what a job without any saved state would repeat: all its steps. None if unknown."""
     is_of_earlier_stage = job.protection.has_stepped_down and job.best_step is not None
     if not is_training(job) or not job.step or is_of_earlier_stage:
         return None

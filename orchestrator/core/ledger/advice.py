@@ -20,21 +20,21 @@ def advise_on_speed(
 ) -> BottleneckVerdict:
     """Return the verdict, without advice if the job has failed or has not got past its start."""
     has_worked = Bucket.PRODUCTIVE in totals.seconds or Bucket.UNMEASURED in totals.seconds
-    return (
-        verdict
-        if has_worked and job.state is not JobState.FAILED
-        else replace(verdict, next_step="")
-    )
+    if has_worked and job.state is not JobState.FAILED:
+        return verdict
+    return replace(verdict, next_step="")
 
 
 def advise_on_waste(waste: WasteFinding, job: Job, totals: LedgerTotals) -> WasteFinding:
-    """Return the waste with advice that names the job, or without any if it is too early or too
-    late for it.
+    """Return the waste with the job's id filled into its advice.
+
+    Drop the advice if the job has failed, or has made too few steps to judge.
     """
     is_young = (
         not job.state.final and totals.steps < ENOUGH_STEPS and waste.kind != Bucket.UNMEASURED
     )
     if is_young or job.state is JobState.FAILED:
         return replace(waste, next_step="")
+    # For a sweep or a study, the user must run the command for one of its members.
     subject = "MEMBER" if job.set_state else job.id
     return replace(waste, next_step=waste.next_step.replace("JOB", subject))

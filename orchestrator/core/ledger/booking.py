@@ -8,6 +8,9 @@ Invariants
   neither a jump of the clock nor a server that was down can invent hours.
 - The meter stops when the attempt's outcome is known. Only the timesheet that the attempt left in
   storage can still correct it.
+
+An attempt's meter has its running totals. Posting spreads them over the ledger's periods. A
+timesheet has settled time, whose bucket is certain, and pending time, whose bucket is a guess.
 """
 
 from __future__ import annotations
@@ -49,17 +52,19 @@ from orchestrator.core.model.states import AttemptState, JobState
 from workers.contract.messages import NodeReport, Outcome
 from workers.contract.timesheet import TIMED_BUCKETS, Bucket, Timesheet
 
-EVERY_S = 30.0  # between two bookings of a job that has no other news
+BOOKING_INTERVAL_S = 30.0  # between two bookings of a job that has no other news
 # While a job just trains, its periods may lag this far behind its meter, which saves a statement
 # per pass.
-POST_S = 5.0
+MAX_UNPOSTED_S = 5.0
 UNWATCHED_START_S = 15.0  # the most that counts for starting a coordinator while no server watches
-GUESS_S = 6 * HOUR  # older guesses of a coordinator become final, so that few periods stay open
+GUESS_FINAL_AFTER_S = (
+    6 * HOUR
+)  # older guesses of a coordinator become final, so that few periods stay open
 DRIFT_S = 300.0  # how far an honest timesheet from storage may disagree with the server
-# By which an honest timesheet may lag behind the watched time: slow reports, slow clocks.
+# An honest timesheet may lag this far behind the watched time, because of slow reports or clocks.
 SHORTFALL_S = 60.0
 SHORTFALL_SHARE = 0.001
-LARGEST = 2**53  # number in such a timesheet
+MAX_SHEET_NUMBER = 2**53  # a timesheet from storage with a larger number is ignored
 HOLDING = (AttemptState.PLANNED, AttemptState.ACTIVE, AttemptState.ENDING)
 
 
@@ -73,70 +78,65 @@ def book_time(
     at_once: bool,
     idle: IdleGpus,
 ) -> JobUpdate:
-    """Return ``step`` with its bookings.
+    """Return ``step`` with the time that the job has waited or held nodes since its last booking.
 
-    ``job``, ``before``: job and attempt before the decision. ``nodes``: by id.
-
-    ``at_once``: postpone nothing. ``idle``: the GPUs that the job leaves idle now.
+    ``job``, ``before``: job and attempt before the decision. ``nodes``: by id. ``at_once``:
+    postpone nothing. ``idle``: the GPUs that the job leaves idle now.
     """
-    if step.job.state is not job.state:
+    if step.job.state is not job.state:  # that ends a wait, if there was one
         step = replace(step, job=replace(step.job, waits=waits_until(job, before, now)))
-        step = with_lost_work(step) if step.job.state is JobState.FAILED else step
+        if step.job.state is JobState.FAILED:
+            step = with_lost_work(step)
     attempt = step.attempt
     if attempt is None:
         return step
     if before is None or before.number != attempt.number:
-        first = LedgerPeriod(
-            0, attempt.created_at, _shares(attempt, AttemptMeter(now, ()), nodes, ())
-        )
-        return replace(step, attempt=replace(attempt, meter=AttemptMeter(now, (first,))))
-    meter = before.meter
-    if (
-        meter is None
-        or view is None
-        or before.state not in HOLDING
-        or not (at_once or step.changed or abs(now - meter.read_at) >= EVERY_S)
-    ):
+        return replace(step, attempt=replace(attempt, meter=_start_meter(attempt, nodes, now)))
+    old_meter = before.meter
+    if old_meter is None or view is None or before.state not in HOLDING:
         return step
-    gone, extra = _node_roles(attempt, view, meter)
+    if not (at_once or step.changed or abs(now - old_meter.read_at) >= BOOKING_INTERVAL_S):
+        return step
+    gone, extra = _find_nontraining_nodes(attempt, view, old_meter)
     idle_gpus = {node_id: len(numbers) for node_id, numbers in idle.items()}
-    same_nodes = (attempt.nodes, gone, extra, idle_gpus) == (
-        before.nodes,
-        meter.gone,
-        meter.extra,
-        meter.idle_gpus,
-    )
-    shares = meter.open[-1].shares
-    meter = replace(_read(meter, before, view, now), gone=gone, extra=extra, idle_gpus=idle_gpus)
+    old_hardware = (before.nodes, old_meter.gone, old_meter.extra, old_meter.idle_gpus)
+    has_same_hardware = (attempt.nodes, gone, extra, idle_gpus) == old_hardware
+    meter = _advance_meter(old_meter, before, view, now)
+    meter = replace(meter, gone=gone, extra=extra, idle_gpus=idle_gpus)
     if idle and not meter.had_idle_gpus:
         meter = replace(meter, had_idle_gpus=True)
         step = replace(step, events=(*step.events, warn_of_idle_gpus(before, idle, now)))
-    if meter.was_overruled and before.meter and not before.meter.was_overruled:
-        text = (
-            f"the times that attempt {attempt.number} reports contradict the server's clock, "
-            "so it pays for the time that the server saw"
-        )
-        step = replace(
-            step,
-            events=(
-                *step.events,
-                JobEvent(
-                    job.id, now, str(EventReason.RECORD_INCOMPLETE), text, attempt=attempt.number
-                ),
-            ),
-        )
-    routine = not step.events and attempt.state is before.state and same_nodes
-    if (
-        routine
-        and not at_once
-        and abs(attempt.created_at + meter.held_s - meter.open[-1].end) < POST_S
-    ):
-        return replace(step, attempt=replace(attempt, meter=meter), changed=True)
-    if not same_nodes:
-        shares = _shares(attempt, meter, nodes, shares)
-    attempt, periods = _post(attempt, meter, shares)
+    if meter.was_overruled and not old_meter.was_overruled:
+        step = replace(step, events=(*step.events, _warn_of_wrong_times(job, attempt, now)))
+    is_routine = not step.events and attempt.state is before.state and has_same_hardware
+    if is_routine and not at_once and abs(_posting_lag_s(attempt, meter)) < MAX_UNPOSTED_S:
+        return replace(step, attempt=replace(attempt, meter=meter), changed=True)  # only the meter
+    shares = old_meter.open[-1].shares
+    if not has_same_hardware:
+        shares = _sum_hardware(attempt, meter, nodes, earlier=shares)
+    attempt, periods = _post_periods(attempt, meter, shares)
     run_ended = view.report.run_ended if view.report is not None else None
     return replace(step, attempt=attempt, periods=periods, run_ended=run_ended, changed=True)
+
+
+def _start_meter(attempt: Attempt, nodes: Mapping[str, Node], now: float) -> AttemptMeter:
+    """Return the meter of a new attempt, with one period that is still empty."""
+    shares = _sum_hardware(attempt, AttemptMeter(read_at=now, open=()), nodes, earlier=())
+    first_period = LedgerPeriod(number=0, start=attempt.created_at, shares=shares)
+    return AttemptMeter(read_at=now, open=(first_period,))
+
+
+def _warn_of_wrong_times(job: Job, attempt: Attempt, now: float) -> JobEvent:
+    text = (
+        f"the times that attempt {attempt.number} reports contradict the server's clock, "
+        "so it pays for the time that the server saw"
+    )
+    return JobEvent(job.id, now, str(EventReason.RECORD_INCOMPLETE), text, attempt=attempt.number)
+
+
+def _posting_lag_s(attempt: Attempt, meter: AttemptMeter) -> float:
+    """Return how far the meter is ahead of the end of its last period."""
+    return attempt.created_at + meter.held_s - meter.open[-1].end
 
 
 def book_late_timesheet(
@@ -152,17 +152,16 @@ def book_late_timesheet(
     if (
         meter is None
         or not _is_billable(sheet)
-        or not all(-TINY_S <= number <= LARGEST for number in numbers)
+        or not all(-TINY_S <= number <= MAX_SHEET_NUMBER for number in numbers)
     ):
         return attempt, ()
     corrected = _adopt(meter, sheet, attempt.created_at)
     settled_s = meter.held_s - meter.unreported_s - (meter.sheet or Timesheet()).pending_s
-    if (
-        _falls_short(corrected)
-        or not settled_s - DRIFT_S <= corrected.held_s <= ended_by - attempt.created_at + DRIFT_S
-    ):
+    longest_possible_s = ended_by - attempt.created_at
+    is_plausible = settled_s - DRIFT_S <= corrected.held_s <= longest_possible_s + DRIFT_S
+    if _falls_short(corrected) or not is_plausible:
         return attempt, ()
-    return _post(attempt, corrected, meter.open[-1].shares)
+    return _post_periods(attempt, corrected, meter.open[-1].shares)
 
 
 def waits_until(job: Job, attempt: Attempt | None, now: float) -> WaitTimes:
@@ -179,31 +178,32 @@ def waits_until(job: Job, attempt: Attempt | None, now: float) -> WaitTimes:
 
 
 def unposted_s(attempt: Attempt, now: float) -> float:
-    """Return the time that the ledger does not show yet.
+    """Return the seconds that an attempt has held its nodes, but that no period shows yet.
 
-    After an outage, only the group's next report can tell.
+    The time since the meter was last read counts only up to the usual delay. After an outage of the
+    server, only the group's next report can tell.
     """
     meter = attempt.meter
     if meter is None or attempt.state not in HOLDING:
         return 0.0
-    return max(0.0, attempt.created_at + meter.held_s - meter.open[-1].end) + min(
-        max(0.0, now - meter.read_at), EVERY_S + POST_S
-    )
+    metered_s = max(0.0, _posting_lag_s(attempt, meter))
+    since_reading_s = max(0.0, now - meter.read_at)
+    return metered_s + min(since_reading_s, BOOKING_INTERVAL_S + MAX_UNPOSTED_S)
 
 
-def _node_roles(
+def _find_nontraining_nodes(
     attempt: Attempt, view: GroupView, meter: AttemptMeter
 ) -> tuple[tuple[int, ...], dict[int, Bucket]]:
-    """Return the meter's new ``gone`` and ``extra``.
+    """Return the indexes of the nodes that are gone, and a bucket for others that do not train.
 
+    These are the meter's new ``gone`` and ``extra``. Without a current report, the old ones stay.
     The attempt holds nodes that are gone until they are replaced and cleaned up.
     """
     report = view.report
     if report is None or report.nodes is None or report.version < attempt.report_version:
         return meter.gone, meter.extra
-    return tuple(sorted(report.nodes.gone)), classify_extra_nodes(
-        {place.index for place in attempt.nodes}, report.nodes
-    )
+    indexes = {place.index for place in attempt.nodes}
+    return tuple(sorted(report.nodes.gone)), classify_extra_nodes(indexes, report.nodes)
 
 
 def classify_extra_nodes(indexes: set[int], report: NodeReport) -> dict[int, Bucket]:
@@ -213,12 +213,14 @@ def classify_extra_nodes(indexes: set[int], report: NodeReport) -> dict[int, Buc
     """
     billed = indexes - report.gone
     just_granted = sorted(index for index in billed if index >= report.next_index)
+    # New nodes first fill the places that are missing. The rest will be spares.
     spares = billed & report.idle.union(just_granted[report.missing :])
     buckets = dict.fromkeys(spares, Bucket.SPARE)
     if report.lineup is None:
         return buckets
     changing = billed - spares - report.lineup  # they warm up, or hand over their state
     sick = set(report.sick)
+    # One arriving node counts as a recovery for each faulty one. Other changes are moves.
     faulty = report.lineup & (sick | report.gone)
     replacements = sorted(changing - report.draining)[: len(faulty)]
     for index in changing:
@@ -228,49 +230,52 @@ def classify_extra_nodes(indexes: set[int], report: NodeReport) -> dict[int, Buc
     return buckets
 
 
-def _shares(
+def _sum_hardware(
     attempt: Attempt,
     meter: AttemptMeter,
     nodes: Mapping[str, Node],
     earlier: tuple[HardwareShare, ...],
 ) -> tuple[HardwareShare, ...]:
-    """Sum up the nodes that are not gone by labels and bucket.
+    """Return the hardware that an attempt pays for, summed up by node labels and bucket.
 
-    One that Ray does not list now counts as the most common kind.
+    A node that Ray does not list now gets the labels of the largest of the ``earlier`` shares.
     """
-    usual = max(earlier, key=lambda share: share.cpus).labels if earlier else ()
-    kinds: dict[tuple[LabelPairs, Bucket | None], list[str]] = {}
+    usual_labels = max(earlier, key=lambda share: share.cpus).labels if earlier else ()
+    ids_by_kind: dict[tuple[LabelPairs, Bucket | None], list[str]] = {}
     for place in attempt.nodes:
-        if place.index not in meter.gone:
-            labels = (
-                tuple(sorted(nodes[place.node_id].labels.items()))
-                if place.node_id in nodes
-                else usual
-            )
-            kinds.setdefault((labels, meter.extra.get(place.index)), []).append(place.node_id)
-    shares = []
-    for kind, ids in kinds.items():
-        idle_gpus = sum(meter.idle_gpus.get(node_id, 0) for node_id in ids)
-        shares.append(
-            HardwareShare(
-                len(ids) * attempt.gpus_per_node, len(ids) * attempt.cpus_per_node, *kind, idle_gpus
-            )
+        if place.index in meter.gone:
+            continue
+        node = nodes.get(place.node_id)
+        labels = usual_labels if node is None else tuple(sorted(node.labels.items()))
+        ids_by_kind.setdefault((labels, meter.extra.get(place.index)), []).append(place.node_id)
+    shares = [
+        HardwareShare(
+            gpus=len(ids) * attempt.gpus_per_node,
+            cpus=len(ids) * attempt.cpus_per_node,
+            labels=labels,
+            booked_as=bucket,
+            idle_gpus=sum(meter.idle_gpus.get(node_id, 0) for node_id in ids),
         )
+        for (labels, bucket), ids in ids_by_kind.items()
+    ]
     return tuple(sorted(shares, key=lambda share: (share.labels, share.booked_as or "")))
 
 
-def _read(meter: AttemptMeter, attempt: Attempt, view: GroupView, now: float) -> AttemptMeter:
-    """Advance the meter to ``now``."""
-    gone_s = (
-        view.absence.for_s
-        if view.absence is not None and attempt.state is not AttemptState.PLANNED
-        else 0.0
-    )
-    # Else it began again.
-    watched_s = (
-        view.watched_s - meter.watched_s if view.watched_s >= meter.watched_s else view.watched_s
-    )
-    new_s = max(0.0, min(now - meter.read_at, watched_s) - gone_s)
+def _advance_meter(
+    meter: AttemptMeter, attempt: Attempt, view: GroupView, now: float
+) -> AttemptMeter:
+    """Advance the meter to ``now`` by the server's clock, then take in the group's timesheet.
+
+    The server overrules a timesheet that claims an impossible time, or far too little.
+    """
+    absent_s = 0.0
+    if view.absence is not None and attempt.state is not AttemptState.PLANNED:
+        absent_s = view.absence.for_s
+    if view.watched_s >= meter.watched_s:
+        newly_watched_s = view.watched_s - meter.watched_s
+    else:  # the watch has begun again since the last reading
+        newly_watched_s = view.watched_s
+    new_s = max(0.0, min(now - meter.read_at, newly_watched_s) - absent_s)
     exists = view.presence in (GroupPresence.PRESENT, GroupPresence.SILENT)
     observed_s = meter.observed_s + new_s if exists else meter.observed_s
     meter = replace(
@@ -281,17 +286,13 @@ def _read(meter: AttemptMeter, attempt: Attempt, view: GroupView, now: float) ->
         observed_s=observed_s,
     )
     report = view.report
-    if (
-        report is None
-        or report.timesheet is None
-        or (report.version < attempt.report_version and report.outcome is None)
-    ):
+    if report is None or report.timesheet is None:
+        return meter
+    if report.version < attempt.report_version and report.outcome is None:  # it is outdated
         return meter
     adopted = _adopt(meter, report.timesheet, attempt.created_at)
-    if (
-        not _is_billable(report.timesheet)
-        or adopted.held_s > max(now - attempt.created_at, observed_s) + CLOCK_SKEW_S
-    ):
+    longest_possible_s = max(now - attempt.created_at, observed_s) + CLOCK_SKEW_S
+    if not _is_billable(report.timesheet) or adopted.held_s > longest_possible_s:
         return replace(meter, was_overruled=True)
     if _falls_short(adopted):
         return replace(adopted, unreported_s=observed_s - adopted.held_s, was_overruled=True)
@@ -299,86 +300,93 @@ def _read(meter: AttemptMeter, attempt: Attempt, view: GroupView, now: float) ->
 
 
 def _is_billable(sheet: Timesheet) -> bool:
-    """The ledger keeps no seconds for the other buckets, so time in them would be free."""
+    """Return whether a timesheet uses only the buckets for which the ledger keeps seconds.
+
+    Time in any other bucket would be free.
+    """
     return all(bucket in TIMED_BUCKETS for bucket in (*sheet.settled, sheet.pending))
 
 
 def _falls_short(meter: AttemptMeter) -> bool:
+    """Return whether the meter shows clearly less time than servers have seen the group exist."""
     return meter.held_s < meter.observed_s * (1 - SHORTFALL_SHARE) - SHORTFALL_S
 
 
 def _adopt(meter: AttemptMeter, sheet: Timesheet, created_at: float) -> AttemptMeter:
-    """Replace the unreported time with what ``sheet`` says about it."""
-    old = meter.sheet
-    if old is None:
-        # The node's clock may be wrong, and the report may have been slow. In doubt, the job pays
-        # less.
-        readings = (sheet.opened_at - created_at, meter.read_at - sheet.age_s - created_at)
-        seconds = min((reading for reading in readings if reading >= 0), default=0.0)
+    """Replace the meter's unreported time with what ``sheet`` says about it.
+
+    The time between the attempt's creation and the opening of the sheet goes into ``lead_in``.
+    """
+    old_sheet = meter.sheet
+    if old_sheet is None:
+        # There are two ways to measure how long the coordinator took to start. The node's clock may
+        # be wrong, and the report may have been slow. In doubt, the job pays less.
+        by_node_clock_s = sheet.opened_at - created_at
+        by_server_clock_s = meter.read_at - sheet.age_s - created_at
+        readings = (by_node_clock_s, by_server_clock_s)
+        start_s = min((reading for reading in readings if reading >= 0), default=0.0)
         watched_s = max(0.0, meter.unreported_s - sheet.age_s)
-        meter = replace(
-            meter,
-            lead_in=add_buckets(
-                {_first_bucket(sheet): min(seconds, max(watched_s, UNWATCHED_START_S))}
-            ),
-        )
-    elif sheet.opened_at != old.opened_at:  # a new coordinator found no saved state
+        billed_s = min(start_s, max(watched_s, UNWATCHED_START_S))
+        meter = replace(meter, lead_in=add_buckets({_first_bucket(sheet): billed_s}))
+    elif sheet.opened_at != old_sheet.opened_at:
+        # A new coordinator found no saved state. The old sheet and the gap after it become lead-in.
         watched_s = meter.unreported_s - sheet.age_s
-        between_s = sheet.opened_at - old.opened_at - old.age_s
-        # The report may have been slow.
+        between_s = sheet.opened_at - old_sheet.opened_at - old_sheet.age_s
+        # Prefer the gap between the sheets if it is shorter, because the report may have been slow.
         gap = {Bucket.RECOVERY: between_s if 0 <= between_s < watched_s else watched_s}
+        old_pending = {old_sheet.pending: old_sheet.pending_s}
         meter = replace(
             meter,
-            lead_in=add_buckets(meter.lead_in, old.settled, {old.pending: old.pending_s}, gap),
-            steps=min(0, meter.steps - old.steps),
+            lead_in=add_buckets(meter.lead_in, old_sheet.settled, old_pending, gap),
+            # The new sheet counts from 0, so old steps that are in no period yet make this
+            # negative.
+            steps=min(0, meter.steps - old_sheet.steps),
         )
     return replace(meter, sheet=sheet, unreported_s=0.0)
 
 
 def _first_bucket(sheet: Timesheet) -> Bucket:
-    """Return how the timesheet began.
+    """Return the bucket for the time before an attempt's first timesheet was opened.
 
     An attempt that follows a lost one has no start-up, only recovery.
     """
-    used = {*add_buckets(sheet.settled), sheet.pending}
-    return (
-        Bucket.RECOVERY
-        if Bucket.RECOVERY in used and Bucket.STARTUP not in used
-        else Bucket.STARTUP
-    )
+    used_buckets = {*add_buckets(sheet.settled), sheet.pending}  # adding drops the empty ones
+    if Bucket.RECOVERY in used_buckets and Bucket.STARTUP not in used_buckets:
+        return Bucket.RECOVERY
+    return Bucket.STARTUP
 
 
-def _guesses(attempt: Attempt, meter: AttemptMeter) -> tuple[tuple[Bucket, float], ...]:
-    """Return (bucket, seconds) for the time that the coordinator has not settled: what it left
-    pending, then what it never reported.
+def _guess_unsettled_time(
+    attempt: Attempt, meter: AttemptMeter
+) -> tuple[tuple[Bucket, float], ...]:
+    """Return (bucket, seconds) for the time that the coordinator has not settled.
+
+    First comes what it left pending, then what it never reported. If a failure ended the attempt,
+    both count as recovery, unless the job's work was not measured anyway.
     """
     sheet = meter.sheet or Timesheet()
-    if (
-        attempt.outcome is Outcome.LOST
-        and attempt.reason not in ON_PURPOSE
-        and sheet.pending is not Bucket.UNMEASURED
-    ):
+    has_failed = attempt.outcome is Outcome.LOST and attempt.reason not in ON_PURPOSE
+    if has_failed and sheet.pending is not Bucket.UNMEASURED:
         return ((Bucket.RECOVERY, sheet.pending_s + meter.unreported_s),)
-    return (sheet.pending, sheet.pending_s), (
-        Bucket.UNMEASURED if meter.sheet else Bucket.STARTUP,
-        meter.unreported_s,
-    )
+    unreported_bucket = Bucket.UNMEASURED if meter.sheet else Bucket.STARTUP
+    return (sheet.pending, sheet.pending_s), (unreported_bucket, meter.unreported_s)
 
 
 def _only_adds_idle_gpus(old: tuple[HardwareShare, ...], new: tuple[HardwareShare, ...]) -> bool:
     if sum(share.idle_gpus for share in new) <= sum(share.idle_gpus for share in old):
         return False
-    return [replace(share, idle_gpus=0) for share in old] == [
-        replace(share, idle_gpus=0) for share in new
-    ]
+    old_hardware = [replace(share, idle_gpus=0) for share in old]
+    new_hardware = [replace(share, idle_gpus=0) for share in new]
+    return old_hardware == new_hardware
 
 
-def _post(
+def _post_periods(
     attempt: Attempt, meter: AttemptMeter, shares: tuple[HardwareShare, ...]
 ) -> tuple[Attempt, tuple[LedgerPeriod, ...]]:
-    """Return the attempt with ``meter``, and its changed periods.
+    """Spread the meter's time over its open periods, and close those that cannot change anymore.
 
-    Those to delete have no length. ``shares``: what it holds from now on.
+    Return the attempt with the updated meter, and the periods that have changed. Those to delete
+    have no length. ``shares``: the hardware that it holds from now on.
     """
     sheet = meter.sheet or Timesheet()
     settled = add_buckets(meter.lead_in, sheet.settled)
@@ -386,9 +394,13 @@ def _post(
     settled_until = attempt.created_at + sum(settled.values())
     periods = stretch_periods(meter.open, attempt.created_at + meter.held_s, steps - meter.steps)
     periods = fill_periods(
-        periods, subtract_buckets(settled, meter.closed), settled_until, _guesses(attempt, meter)
+        periods,
+        subtract_buckets(settled, meter.closed),
+        settled_until,
+        _guess_unsettled_time(attempt, meter),
     )
-    if _only_adds_idle_gpus(periods[-1].shares, shares):  # they were already idle while we measured
+    if _only_adds_idle_gpus(periods[-1].shares, shares):
+        # Date the change back, because they were already idle while we measured.
         periods[-1:] = split_work(periods[-1], IDLE_AFTER_S, shares)
     dropped = [
         LedgerPeriod(period.number, period.start, ()) for period in meter.open[len(periods) :]
@@ -396,12 +408,13 @@ def _post(
     changed = (*(period for period in periods if period not in meter.open), *dropped)
     if shares != periods[-1].shares:
         periods.append(periods[-1].following(shares))
-    final_until = settled_until + max(0.0, sheet.pending_s - GUESS_S) + TINY_S
-    closing = [period.buckets for period in periods[:-1] if period.end <= final_until]
+    # Time is final once it is settled, or its guess is old. The last period always stays open.
+    final_until = settled_until + max(0.0, sheet.pending_s - GUESS_FINAL_AFTER_S) + TINY_S
+    closing_buckets = [period.buckets for period in periods[:-1] if period.end <= final_until]
     meter = replace(
         meter,
-        open=tuple(periods[len(closing) :]),
-        closed=add_buckets(meter.closed, *closing),
+        open=tuple(periods[len(closing_buckets) :]),
+        closed=add_buckets(meter.closed, *closing_buckets),
         steps=steps,
     )
     return replace(attempt, meter=meter), changed

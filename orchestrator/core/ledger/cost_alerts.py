@@ -19,7 +19,11 @@ def list_cost_alerts(
     spending: CurrentSpending,
     currency: str | None,
 ) -> Iterator[tuple[str, str]]:
-    """Yield a reason and a message for each flag that is new, the warning first."""
+    """Yield a reason and a message for each flag that the ``new`` limit has, and the ``old`` lacks.
+
+    The flags are: a price is missing, the limit is near, and it is reached. They come in that
+    order.
+    """
     is_job = isinstance(owner, Job)
     who = (
         f"{owner.kind.capitalize()} {owner.name}"
@@ -28,7 +32,7 @@ def list_cost_alerts(
     )
     limit_text = f"{'' if is_job else 'monthly '}limit of {format_money(new.amount, currency)}"
     spent = f"{who} has spent {format_money(spending.spent, currency)} of its {limit_text}"
-    stops = "it" if is_job else "its jobs"
+    suspended_jobs = "it" if is_job else "its jobs"
     if new.unpriced and not old.unpriced:
         text = (
             f"{who} has a cost limit, but the server has no "
@@ -39,32 +43,37 @@ def list_cost_alerts(
             f"{text}, so that time does not count. An operator must add the price to `prices`",
         )
     if new.warned and not old.warned:
-        minutes = (
-            60 * (new.amount - spending.spent) / spending.hourly
-            if spending.hourly and not new.reached
-            else 0.0
-        )
-        when = (
-            f"In about {format_duration(60 * round(minutes, 0))}"
-            if minutes >= 1
-            else "At the limit"
-        )
-        unsaved = (
+        when = _describe_time_to_limit(new, spending)
+        has_no_state = (
             isinstance(owner, Job)
             and owner.kind == "job"
             and owner.stored_step is None
             and owner.best_step is None
         )
-        risk = " KeepStep has no state of this script, so it may lose its work then." * unsaved
+        risk = ""
+        if has_no_state:
+            risk = " KeepStep has no state of this script, so it may lose its work then."
         yield (
             EventReason.COST_WARNING,
             (
-                f"{spent}. {when}, KeepStep suspends {stops}.{risk} To go on, "
+                f"{spent}. {when}, KeepStep suspends {suspended_jobs}.{risk} To go on, "
                 f"{advise_raising_limit(owner)}"
             ),
         )
     if new.reached and not old.reached:
         yield (
             Reason.COST_LIMIT_REACHED,
-            f"{spent}, so KeepStep suspends {stops}. To go on, {advise_raising_limit(owner)}",
+            (
+                f"{spent}, so KeepStep suspends {suspended_jobs}. "
+                f"To go on, {advise_raising_limit(owner)}"
+            ),
         )
+
+
+def _describe_time_to_limit(limit: CostLimit, spending: CurrentSpending) -> str:
+    """Return "In about 20 min", or "At the limit" if that is unknown or less than a minute away."""
+    if spending.hourly and not limit.reached:
+        minutes = 60 * (limit.amount - spending.spent) / spending.hourly
+        if minutes >= 1:
+            return f"In about {format_duration(60 * round(minutes, 0))}"
+    return "At the limit"

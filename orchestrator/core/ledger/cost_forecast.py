@@ -31,19 +31,19 @@ class CostAllowance:
     spending: CurrentSpending
 
     def lasts_s(self, now: float) -> float:
-        """Return the seconds until the limit is reached; infinite if that never happens, or only
-        after its month.
+        """Return the seconds until the limit is reached, at the current rate of spending.
+
+        They are infinite if nothing is spent, or if a monthly limit lasts until its month ends.
         """
         if self.limit.reached:
             return 0.0
         if not self.spending.hourly:
             return math.inf
         seconds = max(0.0, self.limit.amount - self.spending.spent) / self.spending.hourly * HOUR
-        if (
-            self.limit.month is not None
-            and self.limit.in_month(now + min(seconds, 32 * 24 * HOUR)) != self.limit
-        ):
-            return math.inf
+        if self.limit.month is not None:
+            reached_at = now + min(seconds, 32 * 24 * HOUR)  # 32 days always reach another month
+            if self.limit.in_month(reached_at) != self.limit:
+                return math.inf
         return seconds
 
 
@@ -77,44 +77,40 @@ def forecast_cost(
 ) -> CostForecast:
     """Return the forecast of a job that trains, or that waits at a cost limit.
 
-    ``spending``: its own. ``now``: Unix seconds.
+    ``spending``: its own. ``shared``: the limits of its sweep and its project. ``now``: Unix
+    seconds.
     """
-    goal_s = remaining_s(job)
-    end = estimated_end(job, now)
-    if not goal_s or (end is None and job.reason != Reason.COST_LIMIT_REACHED):
+    until_goal_s = remaining_s(job)
+    ends_at = estimated_end(job, now)
+    if not until_goal_s or (ends_at is None and job.reason != Reason.COST_LIMIT_REACHED):
         return CostForecast()
-    running_s = goal_s if end is None else max(0.0, end - now)
-    needed = spending.spent + spending.hourly * running_s / HOUR
-    cost = None if spending.missing else needed
+    running_s = until_goal_s if ends_at is None else max(0.0, ends_at - now)
+    total_cost = spending.spent + spending.hourly * running_s / HOUR
+    known_cost = None if spending.missing else total_cost
     own = [CostAllowance(job, job.cost_limit, spending)] if job.cost_limit else []
-    first = min([*own, *shared], key=lambda allowance: allowance.lasts_s(now), default=None)
-    if first is None or first.lasts_s(now) >= running_s:
-        return CostForecast(cost)
-    after_s = first.lasts_s(now)
-    done = job.step or 0
-    step = done + int(((job.spec.success.steps or 0) - done) * after_s / goal_s)
-    enough = (
-        round_limit_up(MARGIN * max(needed, first.limit.amount)) if first.owner is job else None
-    )
-    remedy = (
-        advise_raising_limit(first.owner, f"{enough:.12g}")
-        if enough
-        else advise_raising_limit(first.owner)
-    )
-    needs = (
+    tightest = min([*own, *shared], key=lambda allowance: allowance.lasts_s(now), default=None)
+    if tightest is None or tightest.lasts_s(now) >= running_s:
+        return CostForecast(known_cost)
+    # That limit stops the job before its end.
+    stops_after_s = tightest.lasts_s(now)
+    steps_done = job.step or 0
+    steps_left = (job.spec.success.steps or 0) - steps_done
+    stop_step = steps_done + int(steps_left * stops_after_s / until_goal_s)
+    suggested_limit = None
+    if tightest.owner is job:
+        suggested_limit = round_limit_up(MARGIN * max(total_cost, tightest.limit.amount))
+    if suggested_limit:
+        remedy = advise_raising_limit(tightest.owner, f"{suggested_limit:.12g}")
+    else:
+        remedy = advise_raising_limit(tightest.owner)
+    message = (
         f"The job needs {'at least' if spending.missing else 'about'} "
-        f"{format_money(needed, currency)}"
+        f"{format_money(total_cost, currency)}, but {_name_limit(tightest.owner, job)} of "
+        f"{format_money(tightest.limit.amount, currency)} stops it near step {stop_step:,}. "
+        f"To let it finish, {remedy}."
     )
-    stops = (
-        f"{_name_limit(first.owner, job)} of {format_money(first.limit.amount, currency)} stops "
-        f"it near step {step:,}"
-    )
-    return CostForecast(
-        cost,
-        ProjectedCostStop(
-            after_s, step, enough, f"{needs}, but {stops}. To let it finish, {remedy}."
-        ),
-    )
+    stop = ProjectedCostStop(stops_after_s, stop_step, suggested_limit, message)
+    return CostForecast(known_cost, stop)
 
 
 def estimate_stop_time(job: Job, forecast: CostForecast, now: float) -> float | None:
@@ -122,8 +118,10 @@ def estimate_stop_time(job: Job, forecast: CostForecast, now: float) -> float | 
 
     Unix seconds.
     """
-    end = estimated_end(job, now)
-    return end if end is None or forecast.stop is None else now + forecast.stop.after_s
+    ends_at = estimated_end(job, now)
+    if ends_at is None or forecast.stop is None:
+        return ends_at
+    return now + forecast.stop.after_s
 
 
 def _name_limit(owner: Job | Project, job: Job) -> str:

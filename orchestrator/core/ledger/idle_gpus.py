@@ -21,10 +21,10 @@ LabelPairs = tuple[tuple[str, str], ...]
 
 @dataclass(frozen=True)
 class GpuCapacity:
-    """GPUs, or GPU seconds.
+    """The GPUs of nodes with the same labels, as a count or, multiplied by time, in GPU seconds.
 
-    ``cordoned`` is a part of ``idle``. ``watched``: 1, or seconds. Only the entry without labels
-    has that.
+    ``cordoned`` is a part of ``idle``. ``watched`` is 1 in a count, and so adds up to the seconds
+    in which a server watched the nodes. Only the entry without labels has it.
     """
 
     gpus: float = 0.0
@@ -33,6 +33,7 @@ class GpuCapacity:
     watched: float = 0.0
 
     def plus(self, other: GpuCapacity, times: float = 1.0) -> GpuCapacity:
+        """Return ``self + times * other``, field by field."""
         return GpuCapacity(
             **{name: amount + times * getattr(other, name) for name, amount in vars(self).items()}
         )
@@ -79,60 +80,61 @@ def count_gpus(nodes: Iterable[Node], attempts: Iterable[Attempt]) -> dict[Label
 
     A job holds what its ledger books, including spare nodes.
     """
-    held = Counter[str]()
+    held_gpus = Counter[str]()
     for attempt in attempts:
         if attempt.state is not AttemptState.ENDED:
             gone = attempt.meter.gone if attempt.meter else ()
-            held.update(
-                {
-                    place.node_id: attempt.gpus_per_node
-                    for place in attempt.nodes
-                    if place.index not in gone
-                }
-            )
-    found: dict[LabelPairs, GpuCapacity] = {(): GpuCapacity(watched=1)}
+            for node_id in {place.node_id for place in attempt.nodes if place.index not in gone}:
+                held_gpus[node_id] += attempt.gpus_per_node
+    by_labels: dict[LabelPairs, GpuCapacity] = {(): GpuCapacity(watched=1)}
     for node in nodes:
         if node.gpus and node.state is NodeState.READY:
             labels = tuple(sorted(node.labels.items()))
-            idle = max(0, node.gpus - held[node.id])
-            found[labels] = found.get(labels, GpuCapacity()).plus(
-                GpuCapacity(node.gpus, idle, idle * (node.wish is not Wish.SCHEDULABLE))
-            )
-    return found
+            idle = max(0, node.gpus - held_gpus[node.id])
+            cordoned = 0 if node.wish is Wish.SCHEDULABLE else idle
+            of_node = GpuCapacity(node.gpus, idle, cordoned)
+            by_labels[labels] = by_labels.get(labels, GpuCapacity()).plus(of_node)
+    return by_labels
 
 
 def add_capacity_time(
     hours: CapacityByHour, gpus: dict[LabelPairs, GpuCapacity], start: float, end: float
 ) -> CapacityByHour:
-    """Add the time from ``start`` to ``end`` (Unix seconds), unless it is too long to know what
-    happened in it.
+    """Return ``hours`` plus the GPU seconds of ``gpus`` from ``start`` to ``end`` (Unix seconds).
+
+    Add nothing if that time is too long to know what happened in it.
     """
     result = dict(hours)
-    if 0 < end - start <= MAX_GAP_S:
-        cut = max(start, end // HOUR * HOUR)
-        for at, seconds in ((start, cut - start), (cut, end - cut)):
-            for labels, count in gpus.items() if seconds else ():
-                key = (at // HOUR * HOUR, labels)
-                result[key] = result.get(key, GpuCapacity()).plus(count, seconds)
+    if not 0 < end - start <= MAX_GAP_S:
+        return result
+    # So short a time crosses at most one full hour. Split it there.
+    split_at = max(start, end // HOUR * HOUR)
+    for part_start, seconds in ((start, split_at - start), (split_at, end - split_at)):
+        if not seconds:
+            continue
+        hour_start = part_start // HOUR * HOUR
+        for labels, count in gpus.items():
+            key = (hour_start, labels)
+            result[key] = result.get(key, GpuCapacity()).plus(count, times=seconds)
     return result
 
 
 def sum_idle_time(priced: Iterable[tuple[GpuCapacity, HourlyRate]]) -> IdleGpuTime:
-    """Sum up GPU seconds. Each rate is that of one GPU."""
-    whole = GpuCapacity()
+    """Sum up GPU seconds into hours and the cost of the idle ones. Each rate is that of one GPU."""
+    total = GpuCapacity()
     costs = []
-    missing = frozenset[str]()
-    for seconds, rate in priced:
-        whole = whole.plus(seconds)
-        if seconds.gpus and rate.hourly is not None:
-            costs.append(seconds.idle / HOUR * rate.hourly)
-        if seconds.idle:
-            missing |= rate.missing
+    missing_prices = frozenset[str]()
+    for gpu_seconds, rate in priced:
+        total = total.plus(gpu_seconds)
+        if gpu_seconds.gpus and rate.hourly is not None:
+            costs.append(gpu_seconds.idle / HOUR * rate.hourly)
+        if gpu_seconds.idle:
+            missing_prices |= rate.missing
     return IdleGpuTime(
-        whole.idle / HOUR,
-        whole.cordoned / HOUR,
-        whole.gpus / HOUR,
-        whole.watched,
+        total.idle / HOUR,
+        total.cordoned / HOUR,
+        total.gpus / HOUR,
+        total.watched,
         sum(costs) if costs else None,
-        missing,
+        missing_prices,
     )

@@ -24,33 +24,39 @@ WARM_UP_S = HOUR  # a replacement belongs to no incident that comes later than t
 def divide_failures(
     periods: Iterable[tuple[LedgerEntry, HourlyRate]], incidents: Sequence[Incident]
 ) -> list[LedgerTotals]:
-    """Return the totals of each incident.
+    """Return the time and the cost that each incident has caused, in the order of ``incidents``.
 
-    ``periods``: single ones, from ``split_entry``. ``incidents``: all of the job, oldest first.
+    ``periods``: single ones from ``split_entry``, each with its rate. ``incidents``: all of the
+    job, oldest first.
     """
     outages = _OutageTimeline(incidents)
-    parts: dict[tuple[int, int, int], list[tuple[LedgerEntry, HourlyRate]]] = {
+    parts_by_incident: dict[tuple[int, int, int], list[tuple[LedgerEntry, HourlyRate]]] = {
         incident.key: [] for incident in incidents
     }
     for period, rate in periods:
-        lost = {bucket: seconds for bucket, seconds in period.buckets.items() if bucket in FAILURES}
-        if not lost or not outages.incidents:
+        lost_seconds = {
+            bucket: seconds for bucket, seconds in period.buckets.items() if bucket in FAILURES
+        }
+        if not lost_seconds or not outages.incidents:
             continue
         weights = (
             outages.weigh_replacement(period)
             if period.booked_as
             else outages.weigh_lost_time(period)
         )
-        whole = sum(weights.values())
+        total_weight = sum(weights.values())
         for index, weight in weights.items():
-            part = replace(period, buckets=scale_buckets(lost, weight / whole), steps=0)
-            parts[outages.incidents[index].key].append((part, rate))
-    return [sum_entries(parts[incident.key]) for incident in incidents]
+            part = replace(
+                period, buckets=scale_buckets(lost_seconds, weight / total_weight), steps=0
+            )
+            parts_by_incident[outages.incidents[index].key].append((part, rate))
+    return [sum_entries(parts_by_incident[incident.key]) for incident in incidents]
 
 
 def earliest_cost_at(incidents: Sequence[Incident], first: int) -> float | None:
-    """Return the Unix time before which no period counts toward ``incidents[first:]``; None if any
-    may.
+    """Return the Unix time before which no period counts toward ``incidents[first:]``.
+
+    So the caller need not load earlier periods. None means that any period may count.
     """
     earlier = [incident.at for incident in incidents[:first] if _stops_training(incident)]
     if not earlier or _has_unsaved_steps(incidents[-1]):
@@ -59,11 +65,15 @@ def earliest_cost_at(incidents: Sequence[Incident], first: int) -> float | None:
 
 
 def _stops_training(incident: Incident) -> bool:
-    """The other ranks train on while a dead serving rank restarts alone."""
+    """Return whether an incident has interrupted the training, and so can have a cost.
+
+    One with a number restarts a single serving rank. The others train on meanwhile, unless it hung.
+    """
     return not incident.number or incident.cause == FailureCause.HANG
 
 
 def _has_unsaved_steps(incident: Incident) -> bool:
+    """Return whether an incident has lost steps for good, because the job has not recovered."""
     return incident.recovered_at is None and bool(incident.lost_steps)
 
 
@@ -80,10 +90,10 @@ class _OutageTimeline:
             filter(_stops_training, incidents), key=lambda incident: incident.at
         )
         self._starts = [incident.at for incident in self.incidents]
-        following = [*self._starts, math.inf][1:]
+        next_starts = [*self._starts, math.inf][1:]
         self._ends = [
-            min(incident.recovered_at or at, at)
-            for incident, at in zip(self.incidents, following, strict=True)
+            min(incident.recovered_at or next_start, next_start)
+            for incident, next_start in zip(self.incidents, next_starts, strict=True)
         ]
 
     def weigh_replacement(self, period: LedgerEntry) -> dict[int, float]:
@@ -93,6 +103,7 @@ class _OutageTimeline:
         node.
         """
         end = period.start + sum(period.buckets.values())
+        # The first incident that is not a restart in place gets all of it.
         for index in self._find_between(period.start, end + WARM_UP_S):
             if self.incidents[index].action is not FollowUp.RESTART:
                 return {index: 1.0}
@@ -101,33 +112,34 @@ class _OutageTimeline:
     def weigh_lost_time(self, period: LedgerEntry) -> dict[int, float]:
         """Return each incident's weight in the period's lost time.
 
-        A period keeps only sums, so its outages share them by their length.
-
-        Without one, the nearest gets all.
+        A period keeps only sums, so the outages in it share them by their length. Without one, the
+        nearest outage gets all.
         """
         start = period.start
         end = start + sum(period.buckets.values())
-        within = self._find_between(start, end)
+        overlapping = self._find_between(start, end)
         seconds = {
-            index: overlap_s(start, end, self._starts[index], self._ends[index]) for index in within
+            index: overlap_s(start, end, self._starts[index], self._ends[index])
+            for index in overlapping
         }
-        last = len(self.incidents) - 1
-        # They were written off in the periods that made them.
-        if _has_unsaved_steps(self.incidents[last]):
-            unexplained_s = sum(period.buckets.get(bucket, 0.0) for bucket in FAILURES) - sum(
-                seconds.values()
-            )
-            written_off_s = min(
-                period.buckets.get(Bucket.REPEATED_STEPS, 0.0), max(0.0, unexplained_s)
-            )
-            seconds[last] = seconds.get(last, 0.0) + written_off_s
+        last_index = len(self.incidents) - 1
+        # The steps that a job lost for good were written off in the periods that made them. That
+        # time lies in no outage, and belongs to the last incident.
+        if _has_unsaved_steps(self.incidents[last_index]):
+            lost_s = sum(period.buckets.get(bucket, 0.0) for bucket in FAILURES)
+            unexplained_s = max(0.0, lost_s - sum(seconds.values()))
+            written_off_s = min(period.buckets.get(Bucket.REPEATED_STEPS, 0.0), unexplained_s)
+            seconds[last_index] = seconds.get(last_index, 0.0) + written_off_s
         if any(seconds.values()):
             return seconds
-        neighbors = (max(within.start - 1, 0), min(within.start, last))
-        nearest = min(
-            neighbors, key=lambda index: max(self._starts[index] - end, start - self._ends[index])
-        )
-        return {nearest: 1.0}
+
+        def measure_gap_s(index: int) -> float:
+            return max(self._starts[index] - end, start - self._ends[index])
+
+        previous_index = max(overlapping.start - 1, 0)
+        next_index = min(overlapping.start, last_index)
+        return {min(previous_index, next_index, key=measure_gap_s): 1.0}
 
     def _find_between(self, start: float, end: float) -> range:
+        """Return the indexes of the outages that overlap or touch this span of Unix time."""
         return range(bisect_left(self._ends, start), bisect_right(self._starts, end))

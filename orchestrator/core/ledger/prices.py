@@ -55,7 +55,11 @@ class Price(BaseModel):
 
     @property
     def conditions(self) -> set[tuple[str, str]]:
-        return {*self.labels.items(), *([(RAY_GPU_TYPE, self.gpu_type)] if self.gpu_type else [])}
+        """The pairs of label and value that a node must have for this price."""
+        conditions = set(self.labels.items())
+        if self.gpu_type:
+            conditions.add((RAY_GPU_TYPE, self.gpu_type))
+        return conditions
 
 
 @dataclass(frozen=True)
@@ -83,20 +87,17 @@ def compute_rate(prices: Sequence[Price], shares: Sequence[HardwareShare], at: f
     missing = set()
     for share in shares:
         gpu_type = get_label(dict(share.labels), GPU_TYPE)
-        rows = [
-            price
-            for price in reversed(valid)
-            if price.conditions <= {*share.labels, (RAY_GPU_TYPE, gpu_type)}
-        ]
-        gpu = next((price.gpu_hour for price in rows if price.gpu_hour is not None), None)
-        cpu = next((price.cpu_hour for price in rows if price.cpu_hour is not None), None)
-        amounts += [
-            count * amount
-            for count, amount in ((share.gpus, gpu), (share.cpus, cpu))
-            if count and amount is not None
-        ]
-        if share.gpus and gpu is None:
+        node_labels = {*share.labels, (RAY_GPU_TYPE, gpu_type)}
+        # The best row comes first. GPUs and cores each take the first that has their price.
+        rows = [price for price in reversed(valid) if price.conditions <= node_labels]
+        gpu_price = next((price.gpu_hour for price in rows if price.gpu_hour is not None), None)
+        cpu_price = next((price.cpu_hour for price in rows if price.cpu_hour is not None), None)
+        if share.gpus and gpu_price is not None:
+            amounts.append(share.gpus * gpu_price)
+        if share.cpus and cpu_price is not None:
+            amounts.append(share.cpus * cpu_price)
+        if share.gpus and gpu_price is None:
             missing.add(f"gpu_hour for {gpu_type or 'GPUs of unknown type'}")
-        elif not share.gpus and cpu is None:
+        elif not share.gpus and cpu_price is None:
             missing.add("cpu_hour")
     return HourlyRate(sum(amounts) if amounts else None, frozenset(missing))

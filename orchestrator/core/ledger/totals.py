@@ -20,7 +20,7 @@ from orchestrator.core.model.periods import (
 from workers.contract.timesheet import Bucket
 
 FAILURES = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
-NOTABLE = 0.05  # smaller shares get no advice
+NOTABLE_SHARE = 0.05  # smaller shares get no advice
 # Kind of waste -> its buckets, what people call it, and the remedy. That is empty if the job's
 # owner can do nothing about it.
 WASTES: dict[str, tuple[tuple[Bucket, ...], str, str]] = {
@@ -145,7 +145,7 @@ class LedgerTotals:
 
     def cost(self, buckets: Iterable[Bucket] = Bucket) -> float | None:
         """Return the cost of ``buckets``; None if all prices are missing."""
-        return None if self.missing_prices and not self.costs else _part(self.costs, buckets)
+        return None if self.missing_prices and not self.costs else _sum_buckets(self.costs, buckets)
 
     @property
     def cost_per_1000_steps(self) -> float | None:
@@ -154,39 +154,33 @@ class LedgerTotals:
 
     @property
     def basis(self) -> ShareBasis:
+        """The measure in which shares of this time are given: cost, GPU hours or CPU hours."""
         return ShareBasis.choose(
             self.costs, self.gpu_hours, self.cpu_hours, bool(self.missing_prices)
         )
 
     def goodput(self) -> float | None:
-        """Return the share of ``basis`` that went into new steps, from 0 to 1; None
-        without steps.
-        """
-        stepped = self.steps > 0 or Bucket.REPEATED_STEPS in self.seconds
-        return self.basis.share([Bucket.PRODUCTIVE]) if stepped else None
+        """Return the share of ``basis`` that went into new steps (0 to 1); None without steps."""
+        has_steps = self.steps > 0 or Bucket.REPEATED_STEPS in self.seconds
+        return self.basis.share([Bucket.PRODUCTIVE]) if has_steps else None
 
     @property
     def largest_waste(self) -> WasteFinding | None:
         """The largest waste with its remedy; None if no waste is notable."""
         basis = self.basis
         share, kind = max((basis.share(buckets), kind) for kind, (buckets, _, _) in WASTES.items())
-        _, name, remedy = WASTES[kind]
-        return (
-            WasteFinding(
-                kind,
-                f"{name} took {format_percent(share, decimals=1)} of the {basis.name}.",
-                remedy,
-            )
-            if share >= NOTABLE
-            else None
-        )
+        if share >= NOTABLE_SHARE:
+            _, name, remedy = WASTES[kind]
+            message = f"{name} took {format_percent(share, decimals=1)} of the {basis.name}."
+            return WasteFinding(kind, message, remedy)
+        return None
 
 
 def split_entry(entry: LedgerEntry) -> list[LedgerEntry]:
-    """Return the part of the hardware that trains, then a part for each share that has its own
-    bucket.
+    """Split an entry into parts that can each be priced by themselves.
 
-    Price each part by itself.
+    The first is the hardware that trains. Each share that does not train, such as spare nodes,
+    follows with all the entry's time in its own bucket.
     """
     seconds = sum(entry.buckets.values())
     extra = [
@@ -201,26 +195,27 @@ def split_entry(entry: LedgerEntry) -> list[LedgerEntry]:
 
 
 def sum_entries(priced: Iterable[tuple[LedgerEntry, HourlyRate]]) -> LedgerTotals:
-    """Sum up parts from ``split_entry``."""
+    """Sum up the time, GPU hours, CPU hours and cost of parts from ``split_entry``."""
     result = LedgerTotals()
     for entry, rate in priced:
         gpus = sum(share.gpus for share in entry.shares)
         cpus = sum(share.cpus for share in entry.shares)
-        clock = None if entry.booked_as else HOUR  # the training part already has these seconds
+        if not entry.booked_as:  # otherwise the training part already has these seconds
+            _add_at_rate(result.seconds, entry.buckets, per_hour=HOUR)
         billed = _separate_idle_gpus(entry)
-        for amounts, hourly in (
-            (result.seconds, clock),
-            (result.gpu_hours, gpus),
-            (result.cpu_hours, cpus),
-            (result.costs, rate.hourly),
-        ):
-            if hourly is not None:
-                buckets = entry.buckets if amounts is result.seconds else billed
-                for bucket, seconds in buckets.items():
-                    amounts[bucket] = amounts.get(bucket, 0.0) + seconds * hourly / HOUR
+        _add_at_rate(result.gpu_hours, billed, per_hour=gpus)
+        _add_at_rate(result.cpu_hours, billed, per_hour=cpus)
+        if rate.hourly is not None:
+            _add_at_rate(result.costs, billed, per_hour=rate.hourly)
         result.steps += entry.steps
         result.missing_prices |= rate.missing
     return result
+
+
+def _add_at_rate(totals: BucketAmounts, buckets: BucketAmounts, per_hour: float) -> None:
+    """Add to ``totals`` what the seconds in ``buckets`` amount to at the rate ``per_hour``."""
+    for bucket, seconds in buckets.items():
+        totals[bucket] = totals.get(bucket, 0.0) + seconds * per_hour / HOUR
 
 
 def _separate_idle_gpus(entry: LedgerEntry) -> BucketAmounts:
@@ -240,5 +235,5 @@ def _separate_idle_gpus(entry: LedgerEntry) -> BucketAmounts:
     )
 
 
-def _part(amounts: BucketAmounts, buckets: Iterable[Bucket]) -> float:
+def _sum_buckets(amounts: BucketAmounts, buckets: Iterable[Bucket]) -> float:
     return sum(amounts.get(bucket, 0.0) for bucket in buckets)

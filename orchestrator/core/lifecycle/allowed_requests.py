@@ -99,6 +99,10 @@ REFUSALS = {
 
 
 def effective_state(job: Job) -> EffectiveState:
+    """Return the state that decides which requests a job accepts.
+
+    The user's last request counts at once, even if the reconciler has not acted on it yet.
+    """
     if job.state.final:
         return EffectiveState.CANCELLED if job.state is JobState.CANCELLED else EffectiveState.ENDED
     if job.desired is DesiredJobState.CANCEL:

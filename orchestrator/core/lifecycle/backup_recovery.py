@@ -22,7 +22,8 @@ def catch_up_job(
 ) -> JobUpdate | None:
     """Return the next step toward the attempt ``number`` and ``generation`` that storage knows.
 
-    None: the job is not behind. This costs no restart budget.
+    One step ends the attempt that the backup shows as live. The next adds the newer attempt, as a
+    lost one. None: the job is not behind. This costs no restart budget.
     """
     if number <= job.attempt:
         return None

@@ -13,61 +13,66 @@ from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import AwaitedJob, Job, JobDependencies, JobEvent
 from orchestrator.core.model.states import FINAL, JobState
 
-MET_BY = {"succeeded": {JobState.SUCCEEDED}, "failed": {JobState.FAILED}, "ended": FINAL}
+ACCEPTED_END_STATES = {
+    "succeeded": {JobState.SUCCEEDED},
+    "failed": {JobState.FAILED},
+    "ended": FINAL,
+}
 NAMED = 3  # parents that a message names
 
 
 def decide_chained_job(job: Job, parents: Mapping[str, AwaitedJob], now: float) -> JobUpdate:
-    """Keep a job waiting, release it into the queue, or cancel it.
+    """Keep a job waiting for the jobs in its ``after``, release it into the queue, or cancel it.
 
-    ``parents``: by id, without deleted ones.
+    ``parents``: those jobs by id, without deleted ones.
     """
     awaited = [condition for condition in job.spec.after if condition.job in job.chain.awaits]
     for condition in awaited:
         parent = parents.get(condition.job)
-        if parent is None or (parent.state.final and parent.state not in MET_BY[condition.state]):
-            if parent is None:
-                fate = f"{condition.job} was deleted"
-            else:
-                fate = f"{parent.name} ({condition.job}) ended as {parent.state}"
-            text = (
-                f"it was to start after a job has {condition.state}, but {fate}. "
-                "Submit it again after another job"
-            )
-            cancelled = replace(
-                job,
-                state=JobState.CANCELLED,
-                reason=Reason.PARENT_ENDED,
-                message=text,
-                ended_at=now,
-            )
-            return _step(job, cancelled, now)
+        if parent is None:
+            fate = f"{condition.job} was deleted"
+        elif parent.state.final and parent.state not in ACCEPTED_END_STATES[condition.state]:
+            fate = f"{parent.name} ({condition.job}) ended as {parent.state}"
+        else:
+            continue
+        # This condition can never be met.
+        text = (
+            f"it was to start after a job has {condition.state}, but {fate}. "
+            "Submit it again after another job"
+        )
+        cancelled = replace(
+            job, state=JobState.CANCELLED, reason=Reason.PARENT_ENDED, message=text, ended_at=now
+        )
+        return _build_update(job, cancelled, now)
     ended = {
         condition.job: parents[condition.job]
         for condition in awaited
         if parents[condition.job].state.final
     }
-    left = [condition for condition in awaited if condition.job not in ended]
+    unmet = [condition for condition in awaited if condition.job not in ended]
     winners = {job_id: parent.winner for job_id, parent in ended.items() if parent.winner}
-    chain = JobDependencies(tuple(condition.job for condition in left), job.chain.winners | winners)
-    if not left:
+    chain = JobDependencies(
+        awaits=tuple(condition.job for condition in unmet), winners=job.chain.winners | winners
+    )
+    if not unmet:
         text = "the jobs in `after` have ended; waiting for the scheduler"
         waits = replace(job.waits, awaited_s=max(0.0, now - job.created_at - job.waits.suspended_s))
         released = replace(
             job, chain=chain, reason=Reason.SUBMITTED, message=text, resumed_at=now, waits=waits
         )
-        return _step(job, released, now)
+        return _build_update(job, released, now)
     names = ", ".join(
         f"{parents[condition.job].name} ({condition.job}) has {condition.state}"
-        for condition in left[:NAMED]
+        for condition in unmet[:NAMED]
     )
-    more = f", and for {len(left) - NAMED} more" if len(left) > NAMED else ""
+    more = f", and for {len(unmet) - NAMED} more" if len(unmet) > NAMED else ""
     text = f"waits until {names}{more}"
     waiting = replace(job, chain=chain, reason=Reason.WAITING_FOR_JOB, message=text)
-    return _step(job, waiting, now)
+    return _build_update(job, waiting, now)
 
 
-def _step(before: Job, job: Job, now: float) -> JobUpdate:
+def _build_update(before: Job, job: Job, now: float) -> JobUpdate:
+    """Return the update from ``before`` to ``job``. A new reason or dependency gets an event."""
     is_news = (job.reason, job.chain) != (before.reason, before.chain)
     events = (JobEvent(job.id, now, str(job.reason), job.message),) if is_news else ()
     return JobUpdate(

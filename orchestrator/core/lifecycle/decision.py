@@ -25,10 +25,10 @@ _ENDED_BY_SERVER = (Reason.GROUP_LOST, Reason.RUN_TIMEOUT)
 
 
 class JobDecision:
-    """A decision in progress.
+    """Collects the changes, events and actions while the rules decide about one job.
 
-    ``step`` returns the result. A message that quotes one of the ``reported_texts`` counts as the
-    job's.
+    ``step`` returns the result. ``reported_texts`` are texts that the job itself has written. A
+    message that quotes one of them gets the attempt as its source, not the server.
     """
 
     def __init__(
@@ -39,7 +39,9 @@ class JobDecision:
         hold: JobHold | None = None,
         must_leave: bool = False,
     ) -> None:
-        self._before = (_with(job, look_again_at=None), attempt)
+        # A new time to look again is no change that needs saving, so comparisons leave it out.
+        self._old_job = _replace_if_changed(job, look_again_at=None)
+        self._old_attempt = attempt
         self.job = job
         self.now = now
         self.hold = hold
@@ -64,16 +66,19 @@ class JobDecision:
     def set_job_state(
         self, state: JobState, reason: Reason | str, message: str, **facts: Any
     ) -> None:
-        """Set the job's state, reason and message. The state may stay the same."""
+        """Set the job's state, reason and message, and the other fields in ``facts``.
+
+        The state may stay the same. A new state or reason gets an event.
+        """
         # At most one transition per decision, because the database sees only the result.
-        old = self._before[0].state
+        old = self._old_job.state
         if not can_transition(old, state) or self.job.state not in (old, state):
             raise AssertionError(
                 f"{self.job.id}: {old} must not become {state} ({reason}: {message})"
             )
         if (self.job.state, self.job.reason) != (state, str(reason)):
             self.tell(str(reason), message)
-        self.job = _with(
+        self.job = _replace_if_changed(
             self.job,
             state=state,
             reason=str(reason),
@@ -83,6 +88,7 @@ class JobDecision:
         )
 
     def set_attempt_state(self, state: AttemptState, **facts: Any) -> None:
+        """Set the attempt's state, which may stay the same, and its other fields in ``facts``."""
         old = self.attempt.state
         if old != state and state not in ATTEMPT_TRANSITIONS[old]:
             raise AssertionError(
@@ -98,9 +104,10 @@ class JobDecision:
 
     def learn(self, **facts: Any) -> None:
         """Update fields of the job other than its state."""
-        self.job = _with(self.job, **facts)
+        self.job = _replace_if_changed(self.job, **facts)
 
     def learn_attempt(self, **facts: Any) -> None:
+        """Update fields of the attempt other than its state."""
         self._attempt = replace(self.attempt, **facts)
 
     def add_action(self, action: ReconcilerAction) -> None:
@@ -114,6 +121,7 @@ class JobDecision:
         self._events.append(event)
 
     def _find_source(self, message: str) -> str:
+        """Return the source of a message: the attempt if it is quoted, else the server."""
         quotes_job = any(text and text in message for text in self.reported_texts)
         return attempt_source(self.attempt.number) if quotes_job else CONTROL
 
@@ -137,14 +145,20 @@ class JobDecision:
         self._deadlines.append(at)
 
     def step(self) -> JobUpdate:
-        recorded = (
+        """Return all that was decided, as one update to save and act on."""
+        has_records = bool(
             self._events or self._incidents or self._checkpoints or self._pruned or self._checks
         )
-        after = (_with(self.job, look_again_at=None), self._attempt)
-        old = self._before[1]
+        old = self._old_attempt
         new = self._attempt
+        new_job = _replace_if_changed(self.job, look_again_at=None)
+        changed = has_records or (new_job, new) != (self._old_job, old)
+        # The store need not write ranks again that are still the very same tuple.
+        same_ranks = bool(
+            old and new and old.ranks and old.ranks is new.ranks and old.number == new.number
+        )
         return JobUpdate(
-            job=_with(self.job, look_again_at=min(self._deadlines, default=None)),
+            job=_replace_if_changed(self.job, look_again_at=min(self._deadlines, default=None)),
             attempt=self._attempt,
             events=tuple(self._events),
             incidents=tuple(self._incidents),
@@ -152,14 +166,12 @@ class JobDecision:
             pruned=tuple(self._pruned),
             checks=tuple(self._checks),
             actions=tuple(self._actions),
-            changed=bool(recorded) or after != self._before,
-            same_ranks=bool(
-                old and new and old.ranks and old.ranks is new.ranks and old.number == new.number
-            ),
+            changed=changed,
+            same_ranks=same_ranks,
         )
 
 
-def _with(job: Job, **facts: Any) -> Job:
+def _replace_if_changed(job: Job, **facts: Any) -> Job:
     """Like ``replace``, but cheap if nothing changes, as for most jobs in most passes."""
     for name, value in facts.items():
         if getattr(job, name) != value:

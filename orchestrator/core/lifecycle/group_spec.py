@@ -36,6 +36,7 @@ class StorageLayout:
 
     @property
     def uploads(self) -> str:
+        """The folder of uploaded inputs, which lies beside that of the bundles."""
         return f"{self.bundles.rpartition('/')[0]}/uploads"
 
     def folder_of(self, job: Job) -> str:
@@ -68,11 +69,13 @@ def build_group_spec(job: Job, attempt: Attempt, roots: StorageLayout) -> GroupS
     It stays the same while the attempt is PLANNED.
     """
     spec = job.spec
-    resources = _section(Resources, spec.resources)
+    resources = _convert_section(Resources, spec.resources)
     if spec.one_process and resources.devices_per_node is None:
         resources = replace(resources, devices_per_node=resources.gpus_per_node or None)
     first_step = job.origin.step if job.origin else 0
-    resume = None if spec.restart.resume is None else _section(ResumePolicy, spec.restart.resume)
+    resume = (
+        None if spec.restart.resume is None else _convert_section(ResumePolicy, spec.restart.resume)
+    )
     return GroupSpec(
         job_id=job.id,
         project=job.project,
@@ -87,12 +90,12 @@ def build_group_spec(job: Job, attempt: Attempt, roots: StorageLayout) -> GroupS
         storage_url=storage_url(job.id, spec, roots),
         owns_folder=job.started_at is not None or job.checkpoint_step is not None,
         names_storage=spec.checkpoint.storage is not None,
-        checkpoint=_section(CheckpointPolicy, spec.checkpoint),
-        restart=replace(_section(RestartPolicy, spec.restart), resume=resume),
-        timeouts=_section(Timeouts, spec.timeouts),
-        success=_section(Success, spec.success),
+        checkpoint=_convert_section(CheckpointPolicy, spec.checkpoint),
+        restart=replace(_convert_section(RestartPolicy, spec.restart), resume=resume),
+        timeouts=_convert_section(Timeouts, spec.timeouts),
+        success=_convert_section(Success, spec.success),
         outputs=dict(spec.outputs),
-        trial=_trial(spec, first_step),
+        trial=_build_trial(spec, first_step),
         stop_at=job.stop_at,
         revision=job.turn.revision,
         first_generation=attempt.first_generation,
@@ -106,29 +109,32 @@ def build_group_spec(job: Job, attempt: Attempt, roots: StorageLayout) -> GroupS
         follows_failure=bool(job.open_incidents),
         inherits=(job.turn.kept.attempt, job.turn.kept.generation) if job.turn.kept else None,
         roles=spec.roles.by_rank if spec.roles else (),
-        runtime=None if spec.runtime is None else _section(RuntimeSpec, spec.runtime),
+        runtime=None if spec.runtime is None else _convert_section(RuntimeSpec, spec.runtime),
         inputs=tuple(
-            _input(name, source, job.chain, roots) for name, source in spec.inputs.items()
+            _build_input_spec(name, source, job.chain, roots)
+            for name, source in spec.inputs.items()
         ),
     )
 
 
-def _input(
+def _build_input_spec(
     name: str, source: str | JobOutput, chain: JobDependencies, roots: StorageLayout
 ) -> InputSpec:
+    """Resolve an input to its URL. It is another job's output, an upload, or already a path.
+
+    The output of a sweep is that of its best member.
+    """
     if isinstance(source, JobOutput):
         producer = chain.winners.get(source.job, source.job)
-        return InputSpec(
-            name,
-            f"{(source.storage or roots.jobs).rstrip('/')}/{producer}/outputs/{source.output}",
-            "output",
-        )
+        jobs_folder = (source.storage or roots.jobs).rstrip("/")
+        return InputSpec(name, f"{jobs_folder}/{producer}/outputs/{source.output}", "output")
     if source.startswith(SCHEME):
         return InputSpec(name, f"{roots.uploads}/{source.removeprefix(SCHEME)}", "upload")
     return InputSpec(name, source)
 
 
-def _trial(spec: JobSpec, first_step: int) -> Trial | None:
+def _build_trial(spec: JobSpec, first_step: int) -> Trial | None:
+    """Return the job's settings as a study's trial, with its steps counted from ``first_step``."""
     trial = spec.trial
     if trial is None:
         return None
@@ -141,6 +147,6 @@ def _trial(spec: JobSpec, first_step: int) -> Trial | None:
     )
 
 
-def _section(kind: type[T], given: SpecSection) -> T:
-    """Copy the fields that a coordinator needs, by name."""
+def _convert_section(kind: type[T], given: SpecSection) -> T:
+    """Copy a section of the job's spec into the coordinator's dataclass ``kind``, by field name."""
     return kind(**{name: getattr(given, name) for name in kind.__dataclass_fields__})  # type: ignore[attr-defined]

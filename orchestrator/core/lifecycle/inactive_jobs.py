@@ -26,14 +26,14 @@ def decide_without_group(decision: JobDecision) -> None:
     If the job keeps waiting, ``place_job`` or ``keep_waiting`` decides next.
     """
     job = decision.job
-    limit = run_deadline(job)
-    suspended = job.state is JobState.SUSPENDED
+    deadline = run_deadline(job)
+    is_suspended = job.state is JobState.SUSPENDED
     if job.state.final:
         return
     if job.desired is DesiredJobState.CANCEL:
         if is_paused_at_rung(job):
             when = f"at its rung, step {job.stop_at}; `keepstep retry {job.id}` continues it"
-        elif suspended:
+        elif is_suspended:
             when = "while it was suspended"
         else:
             when = "while it waited"
@@ -45,7 +45,7 @@ def decide_without_group(decision: JobDecision) -> None:
             suspended_at=None,
         )
     elif job.desired is DesiredJobState.SUSPEND:
-        if not suspended:
+        if not is_suspended:
             suspend_job(decision, "suspended while it waited")
         elif job.reason != Reason.SUSPENDED:
             # It was held, and the end of that hold will not resume it now.
@@ -54,9 +54,9 @@ def decide_without_group(decision: JobDecision) -> None:
             )
     elif decision.hold is not None:
         keep_held(decision, decision.hold)
-    elif suspended:
+    elif is_suspended:
         resume_job(decision, "resumed; waiting for nodes")
-    elif limit is not None and decision.now >= limit:
+    elif deadline is not None and decision.now >= deadline:
         decision.set_job_state(
             JobState.FAILED,
             Reason.RUN_TIMEOUT,
@@ -86,7 +86,7 @@ def place_job(
     """Start a new attempt of a waiting job on the chosen nodes."""
     decision = JobDecision(job, attempt, now)
     resources = job.spec.resources
-    new = Attempt(
+    new_attempt = Attempt(
         job_id=job.id,
         number=job.attempt + 1,
         state=AttemptState.PLANNED,
@@ -99,17 +99,17 @@ def place_job(
         generation=job.generation,
         prior_best_step=job.best_step,
     )
-    decision.new_attempt(new)
-    _start_clock(decision)
+    decision.new_attempt(new_attempt)
+    _close_suspension(decision)
     decision.learn(turn=replace(job.turn, claim=None))
     names = ", ".join(node.label for node in placement.nodes)
     decision.set_job_state(
         JobState.STARTING,
         Reason.PLACED,
-        f"starting attempt {new.number} on {names}{placement.remark}",
-        attempt=new.number,
+        f"starting attempt {new_attempt.number} on {names}{placement.remark}",
+        attempt=new_attempt.number,
     )
-    decision.add_action(plan_group_creation(decision.job, new, roots))
+    decision.add_action(plan_group_creation(decision.job, new_attempt, roots))
     return decision.step()
 
 
@@ -117,8 +117,8 @@ def keep_waiting(
     job: Job, attempt: Attempt | None, waiting: WaitExplanation, now: float
 ) -> JobUpdate:
     """Keep the job in the queue and record why it waits."""
-    limit = run_deadline(job)
-    if waiting == saved_explanation(job) and limit == job.look_again_at:
+    deadline = run_deadline(job)
+    if waiting == saved_explanation(job) and deadline == job.look_again_at:
         return JobUpdate(job, attempt, changed=False)
     decision = JobDecision(job, attempt, now)
     decision.set_job_state(
@@ -128,8 +128,8 @@ def keep_waiting(
         estimated_start_at=waiting.estimated_start_at,
     )
     decision.learn(turn=replace(job.turn, claim=waiting.claim))
-    if limit is not None:
-        decision.look_again(limit)
+    if deadline is not None:
+        decision.look_again(deadline)
     return decision.step()
 
 
@@ -157,9 +157,9 @@ def suspend_job(decision: JobDecision, text: str) -> None:
     """
     if decision.job.attempt:
         attempt = decision.attempt
-        added = attempt.message if attempt.reason == Reason.SUSPEND_REQUESTED else ""
-        text = "; ".join(filter(None, (text, added, describe_resume_point(decision.job))))
-    _start_clock(decision)
+        problem = attempt.message if attempt.reason == Reason.SUSPEND_REQUESTED else ""
+        text = "; ".join(filter(None, (text, problem, describe_resume_point(decision.job))))
+    _close_suspension(decision)
     decision.set_job_state(
         JobState.SUSPENDED,
         Reason.SUSPENDED,
@@ -172,13 +172,13 @@ def suspend_job(decision: JobDecision, text: str) -> None:
 def keep_held(decision: JobDecision, hold: JobHold) -> None:
     """Suspend the job, or keep it suspended, and say what would resume it."""
     if decision.job.state is not JobState.SUSPENDED:
-        _start_clock(decision)
+        _close_suspension(decision)
         decision.learn(suspended_at=decision.now, turn=replace(decision.job.turn, claim=None))
     is_at_rung = decision.job.attempt and decision.attempt.reason == Reason.AT_RUNG
-    unsaved = decision.attempt.message if is_at_rung else ""
+    save_problem = decision.attempt.message if is_at_rung else ""
     parts = (
         f"suspended, because {hold.why}",
-        unsaved,
+        save_problem,
         describe_resume_point(decision.job) if decision.job.attempt else "",
         hold.remedy,
     )
@@ -207,31 +207,37 @@ def requeue_job(decision: JobDecision) -> None:
 
 def describe_resume_point(job: Job) -> str:
     """Describe the state from which a stopped job continues."""
-    stored = job.stored_step
-    best = job.best_step
-    if stored is None and best is None:
+    stored_step = job.stored_step
+    best_step = job.best_step
+    if stored_step is None and best_step is None:
         return (
             "KeepStep has saved no state, so the script continues from its own checkpoint or "
             "starts over"
         )
     unless = ", unless it gets back the nodes that keep its snapshots" if job.turn.kept else ""
-    if stored is None:
-        return f"it has no checkpoint, so it will repeat its {best} steps{unless}"
-    behind = max(0, (best or stored) - stored)
-    if behind:
-        lost = f", {behind} step{'' if behind == 1 else 's'} behind its last one{unless}"
+    if stored_step is None:
+        return f"it has no checkpoint, so it will repeat its {best_step} steps{unless}"
+    steps_behind = max(0, (best_step or stored_step) - stored_step)
+    if steps_behind:
+        lost = (
+            f", {steps_behind} step{'' if steps_behind == 1 else 's'} behind its last one{unless}"
+        )
     else:
         lost = ", its last step"
-    return f"it continues from the checkpoint of step {stored}{lost}"
+    return f"it continues from the checkpoint of step {stored_step}{lost}"
 
 
 def resume_job(decision: JobDecision, text: str) -> None:
-    _start_clock(decision)
+    _close_suspension(decision)
     decision.set_job_state(JobState.PENDING, Reason.RESUMED, text, resumed_at=decision.now)
 
 
-def _start_clock(decision: JobDecision) -> None:
-    """End the time that does not count toward ``timeouts.run_hours``."""
+def _close_suspension(decision: JobDecision) -> None:
+    """End the job's current suspension, if any, and add its length to ``suspended_s``.
+
+    That time does not count toward ``timeouts.run_hours``. Time before the job first ran never
+    does.
+    """
     paused_s = 0.0
     if decision.job.suspended_at is not None and decision.job.started_at is not None:
         paused_s = max(0.0, decision.now - decision.job.suspended_at)

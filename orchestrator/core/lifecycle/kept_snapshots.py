@@ -25,10 +25,13 @@ UNSEEN_ENDS = (Reason.GROUP_LOST, Reason.NODE_LOST)
 
 
 def update_snapshot_site(step: JobUpdate, nodes: Sequence[Node] | None, now: float) -> JobUpdate:
-    """Add to a decision where the job's snapshots are, and whether they stay."""
+    """Add to a decision where the job's snapshots are, and whether they stay.
+
+    ``nodes``: None if Ray did not answer.
+    """
     job = step.job
     attempt = step.attempt
-    before = step.job.turn.site
+    old_site = step.job.turn.site
     if attempt is None:
         return step
     site = _next_site(job, attempt, now)
@@ -39,8 +42,9 @@ def update_snapshot_site(step: JobUpdate, nodes: Sequence[Node] | None, now: flo
     ):
         site = None  # an older KeepStep cannot keep snapshots
     if site and site.is_kept and attempt.state is AttemptState.ENDED and nodes is not None:
-        site = _while_waiting(replace(site, nodes=update_names(site.nodes, nodes)), nodes, now)
-        if site is None:
+        site = replace(site, nodes=update_names(site.nodes, nodes))
+        site = _update_waiting_site(site, nodes, now)
+        if site is None:  # the snapshots have expired
             job = replace(job, turn=replace(job.turn, site=None))
             text = (
                 f"the job has not run for {KEEP_S / 3600:g} h, "
@@ -48,7 +52,7 @@ def update_snapshot_site(step: JobUpdate, nodes: Sequence[Node] | None, now: flo
             )
             event = JobEvent(job.id, now, EventReason.STATE_UNUSABLE, text, attempt=attempt.number)
             step = replace(step, events=(*step.events, event))
-    if site != before:
+    if site != old_site:
         step = replace(step, job=replace(job, turn=replace(job.turn, site=site)), changed=True)
     if site and site.is_kept:
         actions = tuple(
@@ -56,13 +60,19 @@ def update_snapshot_site(step: JobUpdate, nodes: Sequence[Node] | None, now: flo
             for action in step.actions
         )
         return replace(step, actions=actions)
-    if before and before.is_kept:
-        last = attempt.number if attempt.state is AttemptState.ENDED else attempt.number - 1
-        # The attempts between these two have passed their snapshots on.
-        ended = sorted({before.attempt, last}) if before.attempt <= last else []
-        removals = [RemoveGroup(job.id, number) for number in ended]
+    if old_site and old_site.is_kept:
+        removals = _plan_snapshot_removals(job, attempt, old_site)
         return replace(step, actions=(*step.actions, *removals))
     return step
+
+
+def _plan_snapshot_removals(job: Job, attempt: Attempt, site: SnapshotSite) -> list[RemoveGroup]:
+    """Return the actions that free the snapshots of ``site``, which the job no longer needs."""
+    last_ended = attempt.number if attempt.state is AttemptState.ENDED else attempt.number - 1
+    if site.attempt > last_ended:
+        return []
+    # The attempts between these two have passed their snapshots on.
+    return [RemoveGroup(job.id, number) for number in sorted({site.attempt, last_ended})]
 
 
 def spare_snapshots(removal: RemoveGroup, job: Job | None) -> RemoveGroup:
@@ -73,6 +83,10 @@ def spare_snapshots(removal: RemoveGroup, job: Job | None) -> RemoveGroup:
 
 
 def _next_site(job: Job, attempt: Attempt, now: float) -> SnapshotSite | None:
+    """Return where the job's snapshots are in this state of its attempt; None if none are of use.
+
+    When an attempt is removed, they stay only if they may have steps that no checkpoint has.
+    """
     site = job.turn.site
     if attempt.state is AttemptState.ACTIVE:
         return _training_site(attempt, site) or site
@@ -92,7 +106,10 @@ def _next_site(job: Job, attempt: Attempt, now: float) -> SnapshotSite | None:
 
 
 def _training_site(attempt: Attempt, known: SnapshotSite | None) -> SnapshotSite | None:
-    """Return the site of a new generation, once all its ranks have restored and made a step."""
+    """Return the site of a new generation, once all its ranks have restored and made a step.
+
+    None until then, and also if that generation is ``known`` already.
+    """
     if known and (known.attempt, known.generation) == (attempt.number, attempt.generation):
         return None
     ranks = sorted(attempt.ranks, key=lambda rank: rank.rank)
@@ -107,19 +124,24 @@ def _training_site(attempt: Attempt, known: SnapshotSite | None) -> SnapshotSite
 
 
 def _is_lost_unsaved(job: Job, attempt: Attempt) -> bool:
-    is_ahead = (job.best_step or 0) > (job.stored_step or 0)
-    return attempt.outcome is None or (
-        attempt.outcome is Outcome.LOST and (is_ahead or attempt.reason in UNSEEN_ENDS)
-    )
+    """Return whether an attempt may have been lost with steps that no checkpoint has."""
+    if attempt.outcome is None:  # it was removed before it reported an outcome
+        return True
+    has_unsaved_steps = (job.best_step or 0) > (job.stored_step or 0)
+    return attempt.outcome is Outcome.LOST and (has_unsaved_steps or attempt.reason in UNSEEN_ENDS)
 
 
-def _while_waiting(site: SnapshotSite, nodes: Sequence[Node], now: float) -> SnapshotSite | None:
-    """Begin the wait again while the cluster is coming back.
+def _update_waiting_site(
+    site: SnapshotSite, nodes: Sequence[Node], now: float
+) -> SnapshotSite | None:
+    """Return the site of a job that has no attempt now, or None if its snapshots have expired.
 
-    Return None if the snapshots have expired.
+    The wait begins again with each node that comes back. Snapshots expire only if a node that keeps
+    some is ready, so that they take memory from other jobs.
     """
     ready = [node.name for node in nodes if node.state is NodeState.READY]
     if len(ready) > site.ready_nodes:
         return replace(site, waits_since=now, ready_nodes=len(ready))
     is_in_the_way = not set(site.nodes).isdisjoint(ready)
-    return None if is_in_the_way and now - (site.waits_since or now) > KEEP_S else site
+    waited_s = now - (site.waits_since or now)
+    return None if is_in_the_way and waited_s > KEEP_S else site

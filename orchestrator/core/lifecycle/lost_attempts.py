@@ -50,8 +50,9 @@ def lose_attempt(
     """
     # A storage outage is one incident and costs no budget, however many attempts it ends.
     is_storage = reason is Reason.STORAGE_UNAVAILABLE
-    if not reported and not (is_storage and decision.job.open_incidents):
-        incident = _incident(decision, reason, message, at)
+    continues_outage = is_storage and decision.job.open_incidents
+    if not reported and not continues_outage:
+        incident = _build_incident(decision, reason, message, at)
         decision.record(incidents=(incident,))
         failure = Failure(
             at=at,
@@ -84,21 +85,29 @@ def lose_attempt(
 def refund_failed_start(decision: JobDecision, without_storage: frozenset[str]) -> None:
     """Take back the charge for a failed start, if a node has turned out to lack the storage."""
     if any(place.node_id in without_storage for place in decision.attempt.nodes):
-        kept = tuple(
+        # Drop only the launch failures of this attempt.
+        charged_failures = tuple(
             failure
             for failure in decision.job.failures
             if failure.cause not in LAUNCH_CAUSES or failure.at < decision.attempt.created_at
         )
-        if len(kept) < len(decision.job.failures):
-            decision.learn(failures=kept, stalled=max(0, decision.job.stalled - 1))
+        if len(charged_failures) < len(decision.job.failures):
+            decision.learn(failures=charged_failures, stalled=max(0, decision.job.stalled - 1))
 
 
 def relaunch_delay_s(job: Job, attempt: Attempt, now: float) -> float:
-    """Return the seconds between a lost attempt and the next one."""
+    """Return the seconds between a lost attempt and the next one.
+
+    The pause doubles with each attempt in a row that made no progress. The first
+    ``MIN_RELAUNCHES`` need none, unless the budget is spent or the ranks have kept failing.
+    """
     used, limit = count_budget_use(job, now)[FailureClass.INFRASTRUCTURE]
     has_tried_often = used > limit or attempt.reason in REPEATED_FAILURE_REASONS
     doublings = job.stalled if has_tried_often else job.stalled - MIN_RELAUNCHES - 1
-    return 0.0 if doublings < 0 else min(FIRST_PAUSE_S * 2.0 ** min(doublings, 20), LONGEST_PAUSE_S)
+    if doublings < 0:
+        return 0.0
+    pause_s = FIRST_PAUSE_S * 2.0 ** min(doublings, 20)  # a huge exponent would overflow
+    return min(pause_s, LONGEST_PAUSE_S)
 
 
 def relaunch_job(decision: JobDecision) -> None:
@@ -132,9 +141,12 @@ def relaunch_job(decision: JobDecision) -> None:
 def await_retry(decision: JobDecision) -> None:
     """End the pause after a lost attempt when it is over, or if a clock has jumped back."""
     retry_at = decision.job.turn.retry_at
-    if retry_at is not None and 0 < retry_at - decision.now < 2 * LONGEST_PAUSE_S:
+    if retry_at is None:
+        return
+    # No pause is that long, so a longer time means that a clock has jumped.
+    if 0 < retry_at - decision.now < 2 * LONGEST_PAUSE_S:
         decision.look_again(retry_at)
-    elif retry_at is not None:
+    else:
         decision.learn(turn=replace(decision.job.turn, retry_at=None))
         decision.look_again(decision.now)
 
@@ -144,6 +156,7 @@ def count_budget_use(job: Job, now: float) -> dict[FailureClass, tuple[int, int]
     restart = job.spec.restart
     step = job.pace.counted_step or job.best_step
     recent = [failure for failure in job.failures if failure.at > now - restart.window_s]
+    # Several classes of failures can share one budget, which is that of their payer.
     payers = dict.fromkeys(price.paid_by for price in TABLE.values())
     return {
         payer: (count_spent(recent, payer, restart, step), TABLE[payer].budget(restart))
@@ -161,8 +174,10 @@ def has_made_progress(job: Job, attempt: Attempt) -> bool:
     return attempt.prior_best_step is None or job.best_step > attempt.prior_best_step
 
 
-def _incident(decision: JobDecision, reason: Reason, message: str, at: float) -> Incident:
-    # The new incident must not overwrite an open one, so it gets a later generation.
+def _build_incident(decision: JobDecision, reason: Reason, message: str, at: float) -> Incident:
+    """Return the incident for a loss of the whole attempt that no coordinator has reported."""
+    # The new incident must not overwrite an open one, so it gets a later generation. One with a
+    # number is the restart of a single rank, and has another key anyway.
     next_generations = [
         incident.generation + 1
         for incident in decision.job.open_incidents
@@ -179,13 +194,16 @@ def _incident(decision: JobDecision, reason: Reason, message: str, at: float) ->
         kind=FailureClass.INFRASTRUCTURE,
         evidence=message,
         action=FollowUp.RELAUNCH,
-        last_step=decision.job.pace.counted_step or _last_step(decision),
+        last_step=decision.job.pace.counted_step or _find_last_step(decision),
         at_least=True,
     )
 
 
-def _last_step(decision: JobDecision) -> int | None:
-    """Ranks that still repeat steps have not reached the best one."""
+def _find_last_step(decision: JobDecision) -> int | None:
+    """Return the step at which the lost ranks stood.
+
+    That is the job's best step, unless they were still repeating earlier steps.
+    """
     job = decision.job
     is_repeating = bool(job.open_incidents) or not has_made_progress(job, decision.attempt)
     if is_repeating and job.best_step is not None and job.step is not None:
@@ -201,36 +219,44 @@ def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None)
     """
     # The snapshots also stay if the save failed without a lost node.
     if report and report.unsaved and decision.attempt.reason in ON_PURPOSE:
-        _update_site(decision, waits_since=decision.now)
-    gone: frozenset[int] = frozenset()
+        _keep_snapshots(decision)
+    lost_indexes: frozenset[int] = frozenset()  # of nodes that trained
     if report and report.nodes:
-        gone = report.nodes.gone & (report.nodes.lineup or frozenset())
-    if (report is not None and not gone) or not unsaved_steps(decision.job, decision.attempt):
+        lost_indexes = report.nodes.gone & (report.nodes.lineup or frozenset())
+    has_lost_nodes = report is None or bool(lost_indexes)
+    if not has_lost_nodes or not unsaved_steps(decision.job, decision.attempt):
         return
     # The full job could not restore the state of one with too few nodes.
     if report is None or report.reason != Reason.TOO_FEW_NODES:
-        _update_site(decision, waits_since=decision.now)
-    if decision.job.open_incidents:
+        _keep_snapshots(decision)
+    if decision.job.open_incidents:  # that incident will count the lost steps
         return
-    names = ", ".join(place.label for place in decision.attempt.nodes if place.index in gone)
-    reason = Reason.NODE_LOST if gone else Reason.GROUP_LOST
-    what = f"node {names}" if gone else "the group"
+    places = decision.attempt.nodes
+    names = ", ".join(place.label for place in places if place.index in lost_indexes)
+    reason = Reason.NODE_LOST if lost_indexes else Reason.GROUP_LOST
+    what = f"node {names}" if lost_indexes else "the group"
     text = f"{what} was lost while the job saved its state to leave its nodes"
-    incident = _incident(decision, reason, text, decision.now)
+    incident = _build_incident(decision, reason, text, decision.now)
     # Without a report, the next attempt may find the snapshots, or an unreported checkpoint.
     if report is not None:
         source = Source.STORAGE if decision.job.stored_step else Source.NONE
         incident = with_lost_steps(incident, decision.job.stored_step or 0, source)
-    incident = replace(
-        incident, recovered_at=decision.now, at_least=len(gone) in (0, len(decision.attempt.nodes))
-    )
+    # If no agent is left that saw the ranks end, the figures are only lower bounds.
+    are_all_lost = not lost_indexes or len(lost_indexes) == len(places)
+    incident = replace(incident, recovered_at=decision.now, at_least=are_all_lost)
     incident = mark_unverified(incident, "The job's events have the verification of its next start")
     decision.record(incidents=(incident,))
     decision.tell(EventReason.FAILURE, incident.message)
     _update_site(decision, incident=incident)
 
 
+def _keep_snapshots(decision: JobDecision) -> None:
+    """Make the nodes keep the job's snapshots for its next attempt."""
+    _update_site(decision, waits_since=decision.now)
+
+
 def _update_site(decision: JobDecision, **facts: Any) -> None:
+    """Set fields of the job's ``SnapshotSite``, if it has one."""
     site = decision.job.turn.site
     if site is not None:
         decision.learn(turn=replace(decision.job.turn, site=replace(site, **facts)))

@@ -1,7 +1,8 @@
 """Warns once when a job trains but no longer saves, whatever the cause, and says when that is over.
 
 PURE. Time counts only in steps, at their median duration. So evaluations, restarts and wrong clocks
-add nothing.
+add nothing. A tier is one way of saving: snapshots, their copies or parity on peers, or
+checkpoints.
 """
 
 from __future__ import annotations
@@ -20,15 +21,15 @@ from orchestrator.core.model.entities import Job, SaveBacklog, SaveLag, SaveTier
 from workers.contract.messages import GroupEvent, GroupPhase, GroupReport
 from workers.policy.checkpoints.interval import auto_interval
 
-INTERVALS = 2  # one save may fail
-WRITES = 3  # the next checkpoint waits until the last one is written and read back
+OVERDUE_INTERVALS = 2  # one save may fail
+GRACE_WRITES = 3  # the next checkpoint waits until the last one is written and read back
 GRACE_STEPS = 5
 STORAGE_GRACE_S = 60.0
 MEMORY_GRACE_S = 300.0  # the parity of a large state may take minutes
 # A gap between two reports counts no longer, because the job may have saved meanwhile.
-UNSEEN_S = 30.0
+MAX_REPORT_GAP_S = 30.0
 MAX_CAUSE = 300  # characters
-NAMES = {
+TIER_NAMES = {
     SaveTier.SNAPSHOTS: "snapshots",
     SaveTier.PEERS: "copies or parity on other nodes",
     SaveTier.CHECKPOINTS: "checkpoints",
@@ -38,42 +39,50 @@ NAMES = {
 def watch_saving(
     decision: JobDecision, report: GroupReport, new_events: Iterable[GroupEvent]
 ) -> None:
-    """Update the job's backlog from a report whose other facts the job already has."""
+    """Update how far each tier of saving lags. Add an event when saving is overdue, or resumes.
+
+    The job must already have the other facts of the report.
+    """
     old = decision.job.backlog
-    saved = _saved_steps(decision.job, report)
-    lags = {tier: _after_save(old.lags.get(tier, SaveLag()), step) for tier, step in saved.items()}
+    saved_steps = _saved_steps(decision.job, report)
+    lags = {
+        tier: _reset_after_save(old.lags.get(tier, SaveLag()), step)
+        for tier, step in saved_steps.items()
+    }
     for event in new_events:
         lags = {tier: _with_cause(lag, tier, event) for tier, lag in lags.items()}
     backlog = replace(old, lags=lags, write_s=max(old.write_s, decision.job.turn.save_s))
     if report.phase is not GroupPhase.RUNNING or not lags:
-        backlog = replace(backlog, step=None)
+        backlog = replace(backlog, step=None)  # counting begins again with a later report
     elif report.ranks:
-        backlog = _after_steps(backlog, decision.job, report, decision.now)
-    late = {tier: lag for tier, lag in backlog.lags.items() if lag.is_overdue}
+        backlog = _add_new_steps(backlog, decision.job, report, decision.now)
+    overdue_lags = {tier: lag for tier, lag in backlog.lags.items() if lag.is_overdue}
     newly_lacks_checkpoints = backlog.lacks_checkpoints and not old.lacks_checkpoints
-    if (late and old.overdue_since is None) or newly_lacks_checkpoints:
-        decision.reported_texts += [lag.cause for lag in late.values()]
-        decision.tell(EventReason.SAVING_OVERDUE, _describe(decision.job, late))
-    elif not late and old.overdue_since is not None and lags:
+    if (overdue_lags and old.overdue_since is None) or newly_lacks_checkpoints:
+        decision.reported_texts += [lag.cause for lag in overdue_lags.values()]
+        decision.tell(EventReason.SAVING_OVERDUE, _describe_overdue(decision.job, overdue_lags))
+    elif not overdue_lags and old.overdue_since is not None and lags:
         decision.tell(EventReason.SAVING_RESUMED, "the job saves its state again. You need not act")
-    overdue_since = (old.overdue_since or decision.now) if late else None
+    overdue_since = (old.overdue_since or decision.now) if overdue_lags else None
     decision.learn(backlog=replace(backlog, overdue_since=overdue_since))
 
 
 def _saved_steps(job: Job, report: GroupReport) -> dict[SaveTier, int]:
-    """Return the newest step of each tier that the job should have. 0: the report shows none."""
+    """Return the newest saved step of each tier to watch. 0: the report shows none."""
     has_snapshots = (
         job.protection.report is not None
         and job.protection.report.level is ProtectionLevel.SNAPSHOTS
     )
-    if not has_snapshots and (report.phase is GroupPhase.RUNNING or not job.backlog.lags):
+    is_running = report.phase is GroupPhase.RUNNING
+    # Without snapshots, KeepStep saves nothing. But while the ranks do not run, keep watching.
+    if not has_snapshots and (is_running or not job.backlog.lags):
         return {}
     saved = {SaveTier.CHECKPOINTS: job.stored_step or 0}
     if report.outcome is not None and job.stored_step == job.best_step:
-        return saved
+        return saved  # it has ended with all steps in storage, so memory no longer matters
     nodes = [rank.safe for rank in report.ranks if rank.safe]
-    if not nodes or job.pace.behind is None or report.phase is not GroupPhase.RUNNING:
-        return dict.fromkeys(job.backlog.lags, 0) | saved
+    if not nodes or job.pace.behind is None or not is_running:
+        return dict.fromkeys(job.backlog.lags, 0) | saved  # there is no news about the memory
     saved[SaveTier.SNAPSHOTS] = min(
         (node.in_memory for node in nodes if node.in_memory is not None), default=0
     )
@@ -84,53 +93,57 @@ def _saved_steps(job: Job, report: GroupReport) -> dict[SaveTier, int]:
     return saved
 
 
-def _after_save(lag: SaveLag, step: int) -> SaveLag:
+def _reset_after_save(lag: SaveLag, step: int) -> SaveLag:
+    """Return a fresh lag if the tier now has another saved ``step``. 0 means that it is unknown."""
     if step in (0, lag.saved_step):
         return lag
-    # Going back saves nothing.
+    # Going back to an older step saves nothing, so an overdue tier stays overdue.
     return SaveLag(step, is_overdue=lag.is_overdue and step < lag.saved_step)
 
 
 def _with_cause(lag: SaveLag, tier: SaveTier, event: GroupEvent) -> SaveLag:
+    """Note the event's message as the cause of a tier's lag, if it can explain that lag."""
     has_failed = tier == SaveTier.CHECKPOINTS and event.reason == EventReason.CHECKPOINT_FAILED
     explains = has_failed or event.reason == EventReason.SNAPSHOTS_DEGRADED
     return replace(lag, cause=cut_text(event.message, MAX_CAUSE)) if explains else lag
 
 
-def _after_steps(backlog: SaveBacklog, job: Job, report: GroupReport, now: float) -> SaveBacklog:
+def _add_new_steps(backlog: SaveBacklog, job: Job, report: GroupReport, now: float) -> SaveBacklog:
     """Add the steps since the last report to each tier that has saved nothing meanwhile."""
-    steps = max(0, report.step - backlog.step) if report.step and backlog.step else 0
+    new_steps = max(0, report.step - backlog.step) if report.step and backlog.step else 0
     step_s = max(rank.step_seconds or 0.0 for rank in report.ranks)
     stall_s = max(
         rank.recent_times.checkpoint if rank.recent_times else 0.0 for rank in report.ranks
     )
-    seconds = min(steps * step_s, max(UNSEEN_S, step_s))
+    trained_s = min(new_steps * step_s, max(MAX_REPORT_GAP_S, step_s))
     lags = {}
     for tier, lag in backlog.lags.items():
-        new = replace(lag, stall_s=max(lag.stall_s, stall_s))
+        new_lag = replace(lag, stall_s=max(lag.stall_s, stall_s))
         # A write that gets further than any earlier try counts as progress.
         if tier is SaveTier.CHECKPOINTS and report.saving and report.saving.bytes > lag.written:
-            new = replace(new, written=report.saving.bytes, idle_s=0.0)
-        elif lag.saved_step == job.backlog.lags.get(tier, SaveLag()).saved_step:
-            new = replace(
-                new,
-                steps=lag.steps + steps,
-                seconds=lag.seconds + seconds,
-                idle_s=lag.idle_s + seconds,
+            new_lag = replace(new_lag, written=report.saving.bytes, idle_s=0.0)
+        elif lag.saved_step == job.backlog.lags.get(tier, SaveLag()).saved_step:  # no new save
+            new_lag = replace(
+                new_lag,
+                steps=lag.steps + new_steps,
+                seconds=lag.seconds + trained_s,
+                idle_s=lag.idle_s + trained_s,
             )
-        new = _without_lost_steps(new, report.step)
+        new_lag = _without_lost_steps(new_lag, report.step)
         if tier is SaveTier.CHECKPOINTS:
-            is_late = _lacks_checkpoint(job, new, backlog.write_s, now)
+            is_late = _lacks_checkpoint(job, new_lag, backlog.write_s, now)
         else:
-            is_late = _lacks_snapshot(job, new)
-        lags[tier] = replace(
-            new, is_overdue=lag.is_overdue or (is_late and new.idle_s > GRACE_STEPS * step_s)
-        )
+            is_late = _lacks_snapshot(job, new_lag)
+        is_past_grace = new_lag.idle_s > GRACE_STEPS * step_s
+        lags[tier] = replace(new_lag, is_overdue=lag.is_overdue or (is_late and is_past_grace))
     return replace(backlog, lags=lags, step=report.step)
 
 
 def _without_lost_steps(lag: SaveLag, step: int | None) -> SaveLag:
-    """After a restart or a rollback, the next save is further away again."""
+    """Shorten a lag to the steps between its saved step and the current ``step``.
+
+    After a restart or a rollback, the next save is further away again.
+    """
     if not step:
         return lag
     unsaved = max(0, step - lag.saved_step)
@@ -140,32 +153,39 @@ def _without_lost_steps(lag: SaveLag, step: int | None) -> SaveLag:
 
 
 def _lacks_snapshot(job: Job, lag: SaveLag) -> bool:
+    """Return whether a tier in memory has missed its snapshots for too long."""
     every = job.spec.checkpoint.snapshot_every_steps
-    if every == "auto":
-        is_due = lag.seconds * SHARE > INTERVALS * lag.stall_s
+    if every == "auto":  # that interval lets snapshots stall training for ``SHARE`` of the time
+        is_due = lag.seconds * SHARE > OVERDUE_INTERVALS * lag.stall_s
     else:
-        is_due = lag.steps > INTERVALS * every
+        is_due = lag.steps > OVERDUE_INTERVALS * every
     return is_due and lag.seconds > MEMORY_GRACE_S
 
 
 def _lacks_checkpoint(job: Job, lag: SaveLag, write_s: float, now: float) -> bool:
-    steps = job.spec.checkpoint.every_steps
-    seconds = job.spec.checkpoint.every_seconds
-    intervals_s = [seconds] if isinstance(seconds, int | float) else []
-    if "auto" in (steps, seconds):  # failures only shorten it
-        intervals_s.append(
-            auto_interval([write_s] if write_s else [], now - (job.started_at or now), failures=0)
-        )
-    is_due_by_steps = isinstance(steps, int) and lag.steps > INTERVALS * steps
-    is_due_by_time = any(lag.seconds > INTERVALS * interval_s for interval_s in intervals_s)
+    """Return whether the job has missed its checkpoints for too long, and no write advances.
+
+    ``write_s``: how long its slowest checkpoint took.
+    """
+    every_steps = job.spec.checkpoint.every_steps
+    every_seconds = job.spec.checkpoint.every_seconds
+    intervals_s = [every_seconds] if isinstance(every_seconds, int | float) else []
+    if "auto" in (every_steps, every_seconds):
+        write_times_s = [write_s] if write_s else []
+        age_s = now - (job.started_at or now)
+        # Failures only shorten the automatic interval, so this is its longest value.
+        intervals_s.append(auto_interval(write_times_s, age_s, failures=0))
+    is_due_by_steps = isinstance(every_steps, int) and lag.steps > OVERDUE_INTERVALS * every_steps
+    is_due_by_time = any(lag.seconds > OVERDUE_INTERVALS * interval_s for interval_s in intervals_s)
     is_due = is_due_by_steps or is_due_by_time
-    return is_due and lag.idle_s > STORAGE_GRACE_S + WRITES * write_s
+    return is_due and lag.idle_s > STORAGE_GRACE_S + GRACE_WRITES * write_s
 
 
-def _describe(job: Job, late: dict[SaveTier, SaveLag]) -> str:
+def _describe_overdue(job: Job, late: dict[SaveTier, SaveLag]) -> str:
+    """Return the warning: which tiers are ``late``, what a failure costs, and what to check."""
     text = (
         f"the job has trained to step {job.step}, but its "
-        f"{' and its '.join(NAMES[tier] for tier in late)} are overdue"
+        f"{' and its '.join(TIER_NAMES[tier] for tier in late)} are overdue"
     )
     losses = None if SaveTier.CHECKPOINTS in late else estimate_work_at_risk(job)
     if losses is None:
@@ -174,12 +194,13 @@ def _describe(job: Job, late: dict[SaveTier, SaveLag]) -> str:
             f"{(job.step or 0) - (job.stored_step or 0):,} steps"
         )
     else:
+        rank_loss, node_loss = losses
         if SaveTier.SNAPSHOTS in late:
             what = "rank"
-            loss = losses[0]
+            loss = rank_loss
         else:
             what = "node"
-            loss = losses[1]
+            loss = node_loss
         risk = (
             f"If a {what} fails, it "
             f"{describe_lost_work(loss.steps, loss.seconds, loss.source, loss.shares_machine)}"

@@ -14,7 +14,7 @@ from orchestrator.core.actions import JobUpdate
 from orchestrator.core.model.entities import Job, JobEvent, JobPause
 from orchestrator.core.model.states import DesiredJobState, JobState
 
-LONG_S = 600.0
+LONG_PAUSE_S = 600.0
 # Times the longest harmless pause, so that an evaluation which repeats is reported only once.
 USUAL_FACTOR = 2.0
 BETWEEN_REPORTS_S = 3600.0
@@ -24,10 +24,10 @@ def watch_pause(step: JobUpdate, now: float) -> JobUpdate:
     """Bring the job's pause up to date, and add an event if it has just become long."""
     job = step.job
     if job.pause.since is None and not step.events and not _is_in_trouble(job):
-        return step
+        return step  # it neither pauses nor begins to, like most jobs
     pause = _update_pause(step, now)
     events = step.events
-    if pause.since is not None and _is_due(job, pause.since, pause.reported_at, now):
+    if pause.since is not None and _is_report_due(job, pause.since, pause.reported_at, now):
         text = (
             f"KeepStep has seen no progress for {(now - pause.since) / 60:.0f} min. "
             f"The job is {job.state} with the reason {job.reason}"
@@ -51,11 +51,12 @@ def is_long_pause(event: JobEvent) -> bool:
 
 
 def _update_pause(step: JobUpdate, now: float) -> JobPause:
+    """Return the job's pause after this decision: continued, just begun, or none."""
     job = step.job
     pause = step.job.pause
     # A suspend may wait for the storage too.
-    is_wanted = job.desired is DesiredJobState.RUN or job.reason == Reason.STORAGE_UNAVAILABLE
-    if is_wanted and not job.state.final and job.reason != Reason.TAKEN_DOWN:
+    should_progress = job.desired is DesiredJobState.RUN or job.reason == Reason.STORAGE_UNAVAILABLE
+    if should_progress and not job.state.final and job.reason != Reason.TAKEN_DOWN:
         # Without steps, nothing would show that the pause has ended.
         counts_steps = job.state is JobState.RUNNING and job.step is not None
         is_at_same_step = counts_steps and job.step == pause.step
@@ -68,14 +69,23 @@ def _update_pause(step: JobUpdate, now: float) -> JobPause:
 
 
 def _is_in_trouble(job: Job) -> bool:
+    """Return whether a failure keeps the job from training, as opposed to a pause of its script."""
     is_settled = job.state in (JobState.RUNNING, JobState.SUSPENDED)
     lacks_attempt = bool(job.open_incidents) and not is_settled
     is_cut_off = job.unreachable_since is not None or job.reason == Reason.STORAGE_UNAVAILABLE
     return job.state is JobState.RECOVERING or is_cut_off or lacks_attempt
 
 
-def _is_due(job: Job, since: float, reported_at: float | None, now: float) -> bool:
-    if reported_at is not None and (reported_at >= since or now - reported_at < BETWEEN_REPORTS_S):
-        return False
-    limit_s = LONG_S if _is_in_trouble(job) else max(LONG_S, USUAL_FACTOR * job.longest_pause)
+def _is_report_due(job: Job, since: float, reported_at: float | None, now: float) -> bool:
+    """Return whether the pause that began at ``since`` should get its event now.
+
+    ``reported_at``: when the job last got such an event.
+    """
+    if reported_at is not None:
+        is_same_pause = reported_at >= since
+        if is_same_pause or now - reported_at < BETWEEN_REPORTS_S:
+            return False
+    limit_s = LONG_PAUSE_S
+    if not _is_in_trouble(job):  # a script may pause regularly, for example to evaluate
+        limit_s = max(limit_s, USUAL_FACTOR * job.longest_pause)
     return now - since >= limit_s

@@ -14,9 +14,10 @@ from workers.contract.messages import GroupPhase, GroupReport
 
 REFUSED_S = 1800.0  # a job that could not save is left alone for this long
 HELD_REFUSED_S = 60.0  # or for this long if it has a hold
-# Then it is preempted anyway, because a job can fake an outage of its storage.
+# A job that is unable to save for this long is preempted anyway, because it can fake an outage of
+# its storage.
 EXCUSED_S = 2 * 3600.0
-BREAK_S = 2 * REFUSED_S  # without such trouble, before that time starts again
+BREAK_S = 2 * REFUSED_S  # after this long without such trouble, that time starts again
 
 
 def asks_again_at(turn: SchedulingStatus) -> float:
@@ -24,6 +25,7 @@ def asks_again_at(turn: SchedulingStatus) -> float:
     stays_until = turn.stays_until or 0.0
     if turn.held_since is None:
         return stays_until
+    # The saved time allows for the long pause, but a held job gets only the short one.
     return stays_until - (REFUSED_S - HELD_REFUSED_S)
 
 
@@ -36,32 +38,37 @@ def has_overstayed(job: Job, now: float) -> bool:
     """Return whether the job has to make room although it cannot save."""
     if job.turn.unable_to_save is None or not cannot_save(job, now):
         return False
-    first, last = job.turn.unable_to_save
-    until = now if job.reason == Reason.STORAGE_UNAVAILABLE else last
-    return until - first > EXCUSED_S
+    first_unable_at, last_unable_at = job.turn.unable_to_save
+    until = now if job.reason == Reason.STORAGE_UNAVAILABLE else last_unable_at
+    return until - first_unable_at > EXCUSED_S
 
 
 def _track_inability(job: Job, report: GroupReport, now: float) -> tuple[float, float] | None:
-    """Return when the job was first and last unable to save.
+    """Return when the job was first and last unable to save, with this report taken in.
 
     A checkpoint in between does not end that, because a job could let only the final one fail.
     """
-    known = job.turn.unable_to_save
-    has_waited = job.reason == Reason.STORAGE_UNAVAILABLE
-    if not (has_waited or report.waits_for_storage or (report.nodes and report.nodes.refusal)):
-        return known
-    if known:
-        first, last = known
-        if has_waited or now - last < BREAK_S:
-            return first, now
+    recorded = job.turn.unable_to_save
+    was_waiting_for_storage = job.reason == Reason.STORAGE_UNAVAILABLE
+    refuses_to_leave = report.nodes and report.nodes.refusal
+    if not (was_waiting_for_storage or report.waits_for_storage or refuses_to_leave):
+        return recorded
+    if recorded:
+        first_at, last_at = recorded
+        if was_waiting_for_storage or now - last_at < BREAK_S:  # the same trouble goes on
+            return first_at, now
     return now, now
 
 
 def update_scheduling_status(
     job: Job, attempt: Attempt, report: GroupReport, now: float
 ) -> SchedulingStatus:
-    """Return the job's ``turn`` after a report. Job and attempt know that report already."""
+    """Return what the scheduler knows about a job after a report, such as whether it can resume.
+
+    Job and attempt must have taken in that report already.
+    """
     turn = replace(job.turn, unable_to_save=_track_inability(job, report, now))
+    # A warning that concerns every resume puts its ability to resume in doubt.
     if any(WARNINGS.get(event.reason) is WarningScope.EVERY_RESUME for event in report.events):
         turn = replace(turn, can_resume=False)
     if report.checkpoints:
@@ -73,6 +80,7 @@ def update_scheduling_status(
     ]
     if report.phase is not GroupPhase.RUNNING or not ranks:
         return turn
+    # It has shown that it can resume once it has a checkpoint, and all ranks call ``run.restore``.
     if (
         turn.can_resume is None
         and job.checkpoint_step is not None
@@ -82,7 +90,8 @@ def update_scheduling_status(
     turn = replace(turn, elastic=all(rank.elastic for rank in ranks))
     active_nodes = tuple(dict.fromkeys(rank.node_index for rank in ranks))
     signature = (len(active_nodes), hash(active_nodes))
-    has_shrunk = len(active_nodes) < turn.lineup[0]
+    old_node_count, _ = turn.lineup
+    has_shrunk = len(active_nodes) < old_node_count
     if turn.trains_since is not None and (signature == turn.lineup or has_shrunk):
         # Neither a restart in place nor shrinking renews the minimum run.
         return replace(turn, lineup=signature)

@@ -116,7 +116,8 @@ def validate_views(
     valid = dict(views)
     for key, view in views.items():
         if view.presence is GroupPresence.PRESENT:
-            job = by_id[key[0]]
+            job_id, _ = key
+            job = by_id[job_id]
             valid[key] = _ReportValidator(job, attempts[job.id], folder_of(job), now).validate(view)
     return valid
 
@@ -146,6 +147,8 @@ def validate_response(kind: Any, answer: object) -> Any:
 
 
 class _ReportValidator:
+    """Validates one report of an attempt, and collects the problems of the parts that it drops."""
+
     def __init__(self, job: Job, attempt: Attempt, folder: str, now: float) -> None:
         self._job = job
         self._attempt = attempt
@@ -156,6 +159,7 @@ class _ReportValidator:
         self._problems: list[str] = []
 
     def validate(self, view: GroupView) -> GroupView:
+        """Return the view with the valid parts of its report, and the first problem, if any."""
         try:
             report, self._problems = sanitize(
                 GroupReport, self._skip_history(view.report), "report"
@@ -168,10 +172,11 @@ class _ReportValidator:
             self._problems.append("its outcome has a reason that only the server may give")
             report = replace(report, reason=Reason.USER_ERROR)  # the group has ended in any case
         report = self._drop_invalid_parts(report)
-        return replace(view, report=report, invalid=next(iter(self._problems), None))
+        first_problem = self._problems[0] if self._problems else None
+        return replace(view, report=report, invalid=first_problem)
 
     def _skip_history(self, report: object) -> object:
-        """Leave out the records that are saved already.
+        """Return the report's fields as a dict, without the records that are saved already.
 
         Each report repeats hundreds of them. Validating them again would take most of a pass.
         """
@@ -189,6 +194,7 @@ class _ReportValidator:
         return vars(report) | news
 
     def _drop_invalid_parts(self, report: GroupReport) -> GroupReport:
+        """Return a well-typed report without the parts that cannot be true of this attempt."""
         if report.nodes is not None and not self._fits_spec(report.nodes, report.phase):
             self._problems.append("its number of nodes does not fit the job's resources")
             report = replace(report, nodes=None)
@@ -197,27 +203,28 @@ class _ReportValidator:
             and report.nodes.copy_bytes
             and len(report.nodes.lineup or ()) != 1
         ):
-            # ``copy_holders`` limits the size of the others.
+            # Only a job on one node gets a copy holder. ``copy_holders`` limits the size for those.
             report = replace(report, nodes=replace(report.nodes, copy_bytes=0))
-        first = report.first_restore
-        if first and (
-            first.step < 0 or (first.newest_step is not None and first.newest_step < first.step)
+        restore = report.first_restore
+        if restore and (
+            restore.step < 0
+            or (restore.newest_step is not None and restore.newest_step < restore.step)
         ):
             self._problems.append("its first restore has impossible steps")
             report = replace(report, first_restore=None)
-        ranks = self._keep(
+        ranks = self._keep_valid(
             report.ranks, self._is_own_rank, "a rank or its node is not part of the attempt"
         )
         return replace(
             report,
-            ranks=tuple({rank.rank: rank for rank in ranks}.values()),
+            ranks=tuple({rank.rank: rank for rank in ranks}.values()),  # one report per rank
             events=self._validate_events(report.events),
-            incidents=self._keep(
+            incidents=self._keep_valid(
                 report.incidents,
                 self._is_valid_incident,
                 "an incident is too large, or not one of this attempt",
             ),
-            checkpoints=self._keep(
+            checkpoints=self._keep_valid(
                 report.checkpoints,
                 self._is_own_checkpoint,
                 "a checkpoint is not in the job's folder",
@@ -226,20 +233,25 @@ class _ReportValidator:
             ended_at=report.ended_at and self._correct_time(report.ended_at),
         )
 
-    def _keep(
+    def _keep_valid(
         self, items: tuple[T, ...], is_valid: Callable[[T], bool], problem: str
     ) -> tuple[T, ...]:
+        """Return the valid items, and note the ``problem`` if there were others."""
         valid = tuple(filter(is_valid, items))
         if len(valid) < len(items):
             self._problems.append(problem)
         return valid
 
     def _validate_events(self, events: tuple[GroupEvent, ...]) -> tuple[GroupEvent, ...]:
+        """Return the events that a group may send, with absurd times of new ones corrected.
+
+        Return none while the attempt has used up its allowance of event text.
+        """
         age_s = max(0.0, self._now - self._attempt.created_at)
         if self._attempt.intake.event_size > EVENT_BURST + EVENT_RATE * age_s:
             self._problems.append(f"its events take more than {EVENT_RATE} characters per second")
             return ()
-        allowed = self._keep(
+        allowed = self._keep_valid(
             events,
             lambda event: event.reason in EVENT_REASONS,
             "an event has a reason that only the server may give",
@@ -274,6 +286,7 @@ class _ReportValidator:
         return holds_enough and 0 <= nodes.missing <= nodes.wanted <= max_nodes
 
     def _is_own_rank(self, rank: RankReport) -> bool:
+        """Return whether the job's spec has such a rank, and its node belongs to the attempt."""
         is_in_spec = (
             0 <= rank.rank < self._job.spec.resources.world_size and rank.role in self._roles
         )
@@ -288,6 +301,7 @@ class _ReportValidator:
         )
 
     def _is_own_node(self, node_id: str | None, name: str | None) -> bool:
+        """Return whether id and name, as far as they are given, fit one of the attempt's nodes."""
         return any(
             node_id in (None, place.node_id) and name in (None, place.name, place.label)
             for place in self._places.values()
@@ -303,12 +317,19 @@ class _ReportValidator:
 
 
 def _is_allowed_reason(reason: str, outcome: Outcome) -> bool:
-    """Ranks can choose the reason of a final outcome, with a file in the job's folder."""
+    """Return whether a group may end with this reason and outcome.
+
+    Ranks can choose the reason of a final outcome, with a file in the job's folder. So a reason
+    that puts the job back into the queue counts only for a group that was stopped.
+    """
     return reason in OUTCOME_REASONS and (outcome is Outcome.STOPPED or reason not in REQUEUED)
 
 
 def _skip_saved(records: object, field: str, saved: float | None) -> object:
-    """Return the unvalidated ``records`` from the newest one whose ``field`` is ``saved`` on."""
+    """Drop the records before the newest one whose attribute ``field`` equals ``saved``.
+
+    The records are not validated yet, so they may be anything. Without a match, return them all.
+    """
     if saved is not None and isinstance(records, tuple):
         for index in reversed(range(len(records))):
             if getattr(records[index], field, None) == saved:

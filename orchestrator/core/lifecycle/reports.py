@@ -64,14 +64,14 @@ def refuse_outdated(report: GroupReport, job: Job, attempt: Attempt) -> GroupRep
     That is a state from before a generation that trained. Agents get the state with each launch,
     so a copy that only lags has that generation.
     """
-    trained = job.turn.site
-    taken_over = report.takeover_generation
-    is_new = report.version // TERM_NUMBERS > attempt.report_version // TERM_NUMBERS
+    trained_site = job.turn.site
+    takeover_generation = report.takeover_generation
+    is_new_coordinator = report.version // TERM_NUMBERS > attempt.report_version // TERM_NUMBERS
     is_outdated = (
-        is_new
-        and trained
-        and taken_over is not None
-        and (report.attempt, taken_over) < (trained.attempt, trained.generation)
+        is_new_coordinator
+        and trained_site
+        and takeover_generation is not None
+        and (report.attempt, takeover_generation) < (trained_site.attempt, trained_site.generation)
     )
     if not is_outdated or report.outcome in (Outcome.SUCCEEDED, Outcome.FAILED):
         return report
@@ -109,12 +109,13 @@ def apply_report(decision: JobDecision, report: GroupReport) -> None:
     has_new_stage = any(event.reason == EventReason.STAGE_STARTED for event in new_events)
     watch_nodes(decision, report, has_new_stage)
     if report.started_at is not None:
-        _close(decision, report, report.started_at)
+        _close_earlier_incidents(decision, report, report.started_at)
     pause_if_differs(decision, report)
     watch_saving(decision, report, new_events)
 
 
 def _record_progress(decision: JobDecision, report: GroupReport) -> None:
+    """Copy the report's steps, ranks, metrics, failures and speed to the job and its attempt."""
     job = decision.job
     generation = max(job.generation, report.generation)
     decision.learn_attempt(
@@ -139,7 +140,7 @@ def _record_progress(decision: JobDecision, report: GroupReport) -> None:
         generation=generation,
         restarts=max(0, generation),
         failures=trim_failures(failures, restart),
-        started_at=job.started_at or report.started_at or _ran_since(report),
+        started_at=job.started_at or report.started_at or _find_first_rank_start(report),
     )
     ranks = decision.attempt.ranks
     if report.timesheet is not None:
@@ -149,6 +150,10 @@ def _record_progress(decision: JobDecision, report: GroupReport) -> None:
 
 
 def _current_step(job: Job, report: GroupReport) -> int | None:
+    """Return the step to show for a job: the last finished one, or else the one it resumed from.
+
+    If the report has neither, the old step stays, unless KeepStep counts the steps and is at 0.
+    """
     if report.step is not None:
         return report.step
     if report.resumed_step is not None:
@@ -162,14 +167,17 @@ def _follow_rollback(decision: JobDecision, report: GroupReport) -> None:
         return
     for rollback in report.protection.rollbacks:
         if rollback.is_done and rollback not in decision.job.protection.rollbacks:
-            has_own = rollback.good_step > (decision.job.origin.step if decision.job.origin else 0)
+            # Up to the step that it started from, the job has no checkpoint of its own.
+            start_step = decision.job.origin.step if decision.job.origin else 0
+            has_own_checkpoint = rollback.good_step > start_step
             decision.learn(
                 best_step=rollback.good_step,
-                checkpoint_step=rollback.good_step if has_own else None,
+                checkpoint_step=rollback.good_step if has_own_checkpoint else None,
             )
 
 
 def _release_nodes(decision: JobDecision, nodes: NodeReport) -> None:
+    """Take the nodes from the attempt that its coordinator has heard of, but no longer holds."""
     released = [
         place
         for place in decision.attempt.nodes
@@ -185,7 +193,7 @@ def _release_nodes(decision: JobDecision, nodes: NodeReport) -> None:
         )
 
 
-def _ran_since(report: GroupReport) -> float | None:
+def _find_first_rank_start(report: GroupReport) -> float | None:
     """Return when the first rank of an ended group started, in case it was never seen training.
 
     None if it is still running.
@@ -203,7 +211,7 @@ def _record_news(decision: JobDecision, report: GroupReport, events: list[GroupE
     Each report repeats the whole attempt, so skip what was saved before.
     """
     attempt = decision.attempt
-    trains_now = report.phase is GroupPhase.RUNNING and (
+    has_begun_training = report.phase is GroupPhase.RUNNING and (
         decision.job.state is not JobState.RUNNING or report.generation != attempt.generation
     )
     commit_times = [checkpoint.committed_at for checkpoint in report.checkpoints]
@@ -212,12 +220,14 @@ def _record_news(decision: JobDecision, report: GroupReport, events: list[GroupE
     incidents = [
         incident
         for incident in report.incidents
-        if incident.generation >= attempt.generation - 1 or trains_now or report.outcome is not None
+        if incident.generation >= attempt.generation - 1
+        or has_begun_training
+        or report.outcome is not None
     ]
     checks = _records_after(
         report.checks, [check.at for check in report.checks], attempt.checks_seen
     )
-    new_events = tuple(_event(decision.job.id, report.attempt, event) for event in events)
+    new_events = tuple(_to_job_event(decision.job.id, report.attempt, event) for event in events)
     missed = _count_missed_events(events, attempt.events_seen)
     if missed > 0:
         decision.tell(
@@ -238,9 +248,11 @@ def _record_news(decision: JobDecision, report: GroupReport, events: list[GroupE
 
 
 def _count_missed_events(events: list[GroupEvent], last_saved_seq: int) -> int:
+    """Return how many events are missing between the last saved one and these new ones."""
     if not events:
         return 0
     first_seq = events[0].seq
+    # Each coordinator term has its own range of numbers, so the jump to a new term is no gap.
     term_start = first_seq // TERM_NUMBERS * TERM_NUMBERS
     return first_seq - max(last_saved_seq + 1, term_start)
 
@@ -256,7 +268,7 @@ def _records_after(
     return records[last_saved + 1 :]
 
 
-def _event(job_id: str, attempt: int, event: GroupEvent) -> JobEvent:
+def _to_job_event(job_id: str, attempt: int, event: GroupEvent) -> JobEvent:
     return JobEvent(
         job_id=job_id,
         at=event.at,
@@ -282,12 +294,12 @@ def merge_failures(
 
     No budget counts older ones.
     """
-    known = {
+    unique = {
         (failure.at, failure.cause, failure.signature): failure
         for failure in (*old, *new)
         if failure.at > since
     }
-    return tuple(sorted(known.values(), key=lambda failure: failure.at))
+    return tuple(sorted(unique.values(), key=lambda failure: failure.at))
 
 
 def merge_open_incidents(
@@ -297,53 +309,66 @@ def merge_open_incidents(
 
     Every pass reads these with the job's row.
     """
-    known = {incident.key: incident for incident in (*old, *new)}
-    still_open = tuple(incident for incident in known.values() if incident.recovered_at is None)
-    # The first of an outage has its lost steps and its length.
-    return still_open[:1] + still_open[1:][1 - KEPT_INCIDENTS :]
+    by_key = {incident.key: incident for incident in (*old, *new)}
+    still_open = tuple(incident for incident in by_key.values() if incident.recovered_at is None)
+    if len(still_open) <= KEPT_INCIDENTS:
+        return still_open
+    # The first of an outage always stays, because it has the lost steps and the length.
+    first, *later = still_open
+    return (first, *later[-(KEPT_INCIDENTS - 1) :])
 
 
 def _count_lost_steps(decision: JobDecision, report: GroupReport) -> None:
-    """Add this attempt's first restore to the incidents of earlier ones.
+    """Work out the lost steps of the incidents that earlier attempts have left open.
 
-    Its own incidents have all later losses.
+    They follow from the step that this attempt first restored. Its own incidents have all later
+    losses.
     """
-    first = report.first_restore
+    restore = report.first_restore
     earlier = tuple(
         incident for incident in decision.job.open_incidents if incident.attempt < report.attempt
     )
-    if first is None or not earlier or report.counted_step is not None:
+    if restore is None or not earlier or report.counted_step is not None:
         return
-    counted = earlier
+    updated = earlier
     # A history proves that the script reports steps, even if none has reached the server.
-    if first.last:
-        counted = tuple(_with_last_step(incident) for incident in earlier)
-    resumed = resume_outage(counted, first.step, first.source, first.newest_step)
-    counted = merge_open_incidents(counted, tuple(resumed))
-    corrected = correct_outage(counted, first.last, decision.job.created_at)
-    counted = merge_open_incidents(counted, tuple(corrected))
-    decision.record(incidents=tuple(incident for incident in counted if incident not in earlier))
-    decision.learn(open_incidents=merge_open_incidents(decision.job.open_incidents, counted))
+    if restore.last:
+        updated = tuple(_with_last_step(incident) for incident in earlier)
+    resumed = resume_outage(updated, restore.step, restore.source, restore.newest_step)
+    updated = merge_open_incidents(updated, tuple(resumed))
+    corrected = correct_outage(updated, restore.last, decision.job.created_at)
+    updated = merge_open_incidents(updated, tuple(corrected))
+    decision.record(incidents=tuple(incident for incident in updated if incident not in earlier))
+    decision.learn(open_incidents=merge_open_incidents(decision.job.open_incidents, updated))
 
 
 def _with_last_step(incident: Incident) -> Incident:
+    """Give an incident without a last step the lower bound 0, so that lost steps can be counted."""
     if incident.last_step is not None:
         return incident
     return replace(incident, last_step=0, at_least=True)
 
 
 def _recount_loss_while_leaving(decision: JobDecision, report: GroupReport) -> None:
+    """Correct the incident of a node that was lost while an earlier attempt saved to leave.
+
+    Only this attempt's first restore shows how many steps that has cost.
+    """
     site = decision.job.turn.site
-    first = report.first_restore
-    if site and site.incident and first and site.incident.attempt < report.attempt:
+    restore = report.first_restore
+    if site and site.incident and restore and site.incident.attempt < report.attempt:
         # If an earlier attempt has left an incident open, that one counts the steps.
         if not any(incident.attempt < report.attempt for incident in decision.job.open_incidents):
-            recounted = with_lost_steps(site.incident, first.step, first.source, first.newest_step)
+            recounted = with_lost_steps(
+                site.incident, restore.step, restore.source, restore.newest_step
+            )
             decision.record(incidents=(recounted,))
         decision.learn(turn=replace(decision.job.turn, site=replace(site, incident=None)))
 
 
-def _close(decision: JobDecision, report: GroupReport, recovered_at: float) -> None:
+def _close_earlier_incidents(
+    decision: JobDecision, report: GroupReport, recovered_at: float
+) -> None:
     """Close the incidents that earlier attempts left open, since this attempt has trained."""
     earlier = [
         incident for incident in decision.job.open_incidents if incident.attempt < report.attempt
@@ -364,17 +389,19 @@ def _close(decision: JobDecision, report: GroupReport, recovered_at: float) -> N
 def _close_earlier_incident(
     incident: Incident, job: Job, report: GroupReport, recovered_at: float
 ) -> Incident:
-    if report.counted_step is not None:
-        return _with_counted(close_incident(incident, recovered_at), report)
+    """Close an incident of an earlier attempt, with the lost steps that this report shows."""
+    if report.counted_step is not None:  # the script reports no steps, so KeepStep counts them
+        return _with_counted_steps(close_incident(incident, recovered_at), report)
     if incident.resumed_step is None:  # coordinators of 0.2 report no first restore
         incident = with_lost_steps(incident, report.resumed_step, report.restored_from)
     return with_later_loss(close_incident(incident, recovered_at), job.protection.later_stage)
 
 
-def _with_counted(incident: Incident, report: GroupReport) -> Incident:
-    """Keep the figures only after a new step.
+def _with_counted_steps(incident: Incident, report: GroupReport) -> Incident:
+    """Add to an incident where a script resumed whose steps KeepStep counts itself.
 
-    An attempt also counts as started if a drain or the script's end comes first.
+    That figure counts only after a new step, or if the script has started over. An attempt also
+    counts as started if a drain or the script's end comes first.
     """
     has_new_step = (report.counted_step or 0) > (incident.last_step or 0)
     has_started_over = report.resumed_step == 0

@@ -17,14 +17,13 @@ from orchestrator.core.model.entities import Job
 from orchestrator.core.model.node_history import SpeedSamples
 from workers.contract.messages import RankReport
 
-# Between two samples, at least.
+# At least this much training lies between two samples.
 SAMPLE_S = 10.0
 SAMPLE_STEPS = 5
-# To know a speed, and to call it a slowdown.
-ENOUGH_SAMPLES = 6
-LASTING_SAMPLES = 12
-SLOW_SHARE = 0.2  # of the speed
-NOISE_SHARE = 0.1
+ENOUGH_SAMPLES = 6  # to know a speed
+LASTING_SAMPLES = 12  # to call it a slowdown
+SLOW_SHARE = 0.2  # a job or a node is slow if it costs this share of the speed
+NOISE_SHARE = 0.1  # step times that differ by less count as equal
 MIN_LOSS_S = 60.0  # so that a busy moment moves no job
 
 
@@ -68,21 +67,23 @@ def _find_slow_node(
     The verdict uses the means of several minutes. If the median step is faster, the delay was rare
     or is over.
     """
-    slow = next((rank for rank in ranks if rank.rank == bottleneck.rank), None)
-    if slow is None or (bottleneck.share or 0.0) < SLOW_SHARE:
+    slow_rank = next((rank for rank in ranks if rank.rank == bottleneck.rank), None)
+    if slow_rank is None or (bottleneck.share or 0.0) < SLOW_SHARE:
         return None
-    mean = mean_step(slow.recent_times)
+    mean = mean_step(slow_rank.recent_times)
     if mean and step_s >= (1 - NOISE_SHARE) * (mean.seconds - mean.checkpoint):
-        return slow.node_id
+        return slow_rank.node_id
     return None
 
 
 def _count_loss(
     speed: SpeedSamples, node_id: str | None, share: float, seconds: float
 ) -> SpeedSamples:
-    """Update the time that the slow node has cost.
+    """Update the time that the slow node has cost, with a sample that covers ``seconds``.
 
-    It shrinks while that node is not the slow one, so nodes that take turns never add up to much.
+    ``node_id``: the slow node in that sample, if any. ``share``: the part of each step that it
+    costs. The sum shrinks while its node is not the slow one, so nodes that take turns never add up
+    to much.
     """
     if node_id is not None and speed.slow_node_id in (None, node_id):
         return replace(speed, slow_node_id=node_id, lost_s=speed.lost_s + share * seconds)
@@ -96,15 +97,16 @@ def _report_slowdown(
     """Track the usual step time, and report a lasting slowdown.
 
     After a report, the slow steps are the usual ones. So the next report needs a recovery, or
-    another fifth.
+    another drop by ``SLOW_SHARE``.
     """
     times = speed.step_times
     usual_s = speed.usual_s
     if len(times) < ENOUGH_SAMPLES:
         return speed
-    if usual_s is None or max(times) < usual_s:
+    if usual_s is None or max(times) < usual_s:  # all samples are faster than usual
         return replace(speed, usual_s=max(times))
-    if len(times) < LASTING_SAMPLES or (1 - SLOW_SHARE) * min(times) < usual_s:
+    has_fast_sample = (1 - SLOW_SHARE) * min(times) < usual_s
+    if len(times) < LASTING_SAMPLES or has_fast_sample:
         return speed
     if bottleneck.node:  # the job has written that name
         decision.reported_texts.append(bottleneck.message)

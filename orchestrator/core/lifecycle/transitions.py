@@ -11,6 +11,9 @@ Invariants
 - Failures are stored with the job, so restart budgets survive every restart.
 - Suspending an attempt cannot be undone. If the user resumes the job meanwhile, it gets a new
   attempt afterwards.
+
+A live attempt goes through ``RULES`` in order. A rule returns True if it has decided, and then no
+later rule runs.
 """
 
 from __future__ import annotations
@@ -81,7 +84,7 @@ STATE_OF_PHASE: dict[GroupPhase, tuple[JobState, Reason, str] | None] = {
     GroupPhase.ENDING: None,  # the state stays until the outcome is known
     GroupPhase.ENDED: None,
 }
-MISSING: dict[AbsenceKind, str] = {
+ABSENCE_MESSAGES: dict[AbsenceKind, str] = {
     AbsenceKind.GROUP: (
         "Ray no longer knows the group: its coordinator and placement group are gone"
     ),
@@ -141,9 +144,10 @@ def decide_job(
     if report is not None:
         report = explain_missing_files(refuse_outdated(report, job, attempt), job)
     # A new coordinator has nothing to report until it finds its agents.
-    stale = view.presence is GroupPresence.PRESENT and report is None
-    presence = GroupPresence.SILENT if stale else view.presence
-    group = ObservedGroup(presence, report, roots, _reachability(decision, presence), view)
+    is_report_stale = view.presence is GroupPresence.PRESENT and report is None
+    presence = GroupPresence.SILENT if is_report_stale else view.presence
+    unreachable_text = _track_reachability(decision, presence)
+    group = ObservedGroup(presence, report, roots, unreachable_text, view)
     if report is not None:
         apply_report(decision, report)
     for rule in RULES:
@@ -206,11 +210,12 @@ def has_no_ranks_left(attempt: Attempt) -> bool:
     )
 
 
-def _reachability(decision: JobDecision, presence: GroupPresence) -> str | None:
+def _track_reachability(decision: JobDecision, presence: GroupPresence) -> str | None:
     """Record since when the group has not answered.
 
     Return that as text, or None for short silences.
     """
+    # A planned group may not exist yet, so it is unreachable only if Ray itself does not answer.
     is_planned = decision.attempt.state is AttemptState.PLANNED
     if presence is GroupPresence.PRESENT or (is_planned and presence is not GroupPresence.UNKNOWN):
         decision.learn(unreachable_since=None)
@@ -252,6 +257,10 @@ def _find_new_report(view: GroupView, attempt: Attempt) -> GroupReport | None:
 
 
 def _handle_outcome(decision: JobDecision, group: ObservedGroup) -> bool:
+    """Begin to remove an attempt whose group has reported how it ended. Return whether it has.
+
+    The outcome and the reason that are saved here decide about the job's next state.
+    """
     report = group.report
     if report is None or report.outcome is None:
         return False
@@ -268,25 +277,31 @@ def _handle_outcome(decision: JobDecision, group: ObservedGroup) -> bool:
     reason = report.reason
     message = report.message
     if reason in REQUEUED and not was_asked_to_end:
+        # The coordinator has ended it on purpose, for example to make room.
         record_loss_while_leaving(decision, report)
-        _remove(decision, outcome=outcome, reason=reason, message=message, ended_at=ended_at)
+        _begin_removal(decision, outcome=outcome, reason=reason, message=message, ended_at=ended_at)
     elif _is_suspending(decision) and outcome in (Outcome.STOPPED, Outcome.LOST):
-        # Not a failure, whatever ended it.
+        # During a suspend, this is not a failure, whatever ended it.
         record_loss_while_leaving(decision, report)
-        reason = str(_why_suspending(decision))
+        reason = str(_choose_suspend_reason(decision))
         if outcome is not Outcome.LOST:
             message = _describe_failed_save(report)
-        _remove(decision, outcome=outcome, reason=reason, message=message, ended_at=ended_at)
+        _begin_removal(decision, outcome=outcome, reason=reason, message=message, ended_at=ended_at)
     elif outcome is Outcome.LOST or (outcome is Outcome.STOPPED and not was_asked_to_end):
+        # The coordinator may have an open incident for it. One with a number is about a single
+        # rank.
         reported = any(
             incident.recovered_at is None and not incident.number for incident in report.incidents
         )
         lose_attempt(decision, Reason(reason), message, ended_at, reported=reported)
     else:
+        # The job ends. If the server has stopped it at its time limit, that stays the reason.
         if decision.attempt.reason == Reason.RUN_TIMEOUT and outcome is not Outcome.SUCCEEDED:
             reason = Reason.RUN_TIMEOUT
             message = decision.attempt.message
-        _remove(decision, outcome=outcome, reason=str(reason), message=message, ended_at=ended_at)
+        _begin_removal(
+            decision, outcome=outcome, reason=str(reason), message=message, ended_at=ended_at
+        )
     return True
 
 
@@ -303,19 +318,20 @@ def job_grace_s(job: Job, attempt: Attempt | None) -> float:
     return grace_period(job.spec.timeouts.grace_s, attempt.ranks if attempt else ())
 
 
-def _cancel(decision: JobDecision, group: ObservedGroup) -> bool:
+def _handle_cancel(decision: JobDecision, group: ObservedGroup) -> bool:
+    """End the group if the user has cancelled the job. Return whether this rule applies."""
     if decision.job.desired is not DesiredJobState.CANCEL:
         return False
     decision.set_job_state(
         JobState.CANCELLING,
         Reason.CANCEL_REQUESTED,
-        _ending_text("cancel requested; ending its ranks", group),
+        _add_unreachable_note("cancel requested; ending its ranks", group),
     )
     if decision.attempt.state is AttemptState.PLANNED and group.presence is GroupPresence.ABSENT:
-        _remove(decision)
+        _begin_removal(decision)  # there is no group to end
     else:
         grace_s = job_grace_s(decision.job, decision.attempt)
-        _end(decision, group, grace_s, save=not decision.job.forced)
+        _end_group(decision, group, grace_s, save=not decision.job.forced)
     return True
 
 
@@ -324,39 +340,48 @@ def _is_suspending(decision: JobDecision) -> bool:
 
     Cancel and the run limit come first.
     """
-    begun = decision.attempt.reason in ON_PURPOSE or decision.must_leave
+    has_begun = decision.attempt.reason in ON_PURPOSE or decision.must_leave
     return (
         decision.job.desired is not DesiredJobState.CANCEL
         and decision.attempt.reason != Reason.RUN_TIMEOUT
-        and (begun or decision.job.desired is DesiredJobState.SUSPEND)
+        and (has_begun or decision.job.desired is DesiredJobState.SUSPEND)
     )
 
 
-def _ignores_hold(decision: JobDecision) -> bool:
-    """Return whether a held job has had its time to pause and save.
+def _has_overrun_hold(decision: JobDecision) -> bool:
+    """Record since when a job is held, and return whether its time to pause and save is over.
 
-    Otherwise a job that cannot do so would have no cost limit.
+    The server then suspends it. Otherwise a job that cannot pause would have no cost limit.
     """
     turn = decision.job.turn
-    since = None if decision.hold is None else turn.held_since or decision.now
-    if since != turn.held_since:
-        decision.learn(turn=replace(turn, held_since=since))
+    held_since = None
+    if decision.hold is not None:
+        held_since = turn.held_since or decision.now
+    if held_since != turn.held_since:
+        decision.learn(turn=replace(turn, held_since=held_since))
     if (
-        since is None
+        held_since is None
         or decision.job.desired is not DesiredJobState.RUN
         or decision.attempt.reason == Reason.RUN_TIMEOUT
     ):
         return False
-    pausing_s = grace_period("auto", decision.attempt.ranks) + 2 * min(turn.save_s, FINAL_SAVE_S)
-    due = since + (0.0 if decision.job.state is JobState.STARTING else PAUSE_WITHIN_S + pausing_s)
+    due_at = held_since
+    if decision.job.state is not JobState.STARTING:  # a starting job has no steps to save
+        two_saves_s = 2 * min(turn.save_s, FINAL_SAVE_S)
+        pausing_s = grace_period("auto", decision.attempt.ranks) + two_saves_s
+        due_at += PAUSE_WITHIN_S + pausing_s
     if decision.attempt.have_all_ranks_succeeded:
-        due += FINISH_WITHIN_S
-    if decision.now < due:
-        decision.look_again(due)
-    return decision.now >= due
+        due_at += FINISH_WITHIN_S
+    if decision.now < due_at:
+        decision.look_again(due_at)
+    return decision.now >= due_at
 
 
-def _why_suspending(decision: JobDecision) -> Reason:
+def _choose_suspend_reason(decision: JobDecision) -> Reason:
+    """Return the reason that an attempt gets while it is being suspended.
+
+    A user's request comes first, and then the reason that the attempt has already.
+    """
     if decision.job.desired is not DesiredJobState.RUN:
         return Reason.SUSPEND_REQUESTED
     if decision.attempt.reason in (Reason.TAKEN_DOWN, Reason.PREEMPTED):
@@ -365,6 +390,7 @@ def _why_suspending(decision: JobDecision) -> Reason:
 
 
 def _explain_suspension(decision: JobDecision, reason: Reason) -> str:
+    """Return the clause of the job's message that says why it is being suspended."""
     if reason is Reason.PREEMPTED:
         return OVERSTAYED
     if reason is Reason.TAKEN_DOWN:
@@ -378,10 +404,11 @@ def _explain_suspension(decision: JobDecision, reason: Reason) -> str:
     return "resume requested, which takes effect once it is suspended"
 
 
-def _suspend(decision: JobDecision, group: ObservedGroup) -> bool:
-    if not (_is_suspending(decision) or _ignores_hold(decision)):
+def _handle_suspend(decision: JobDecision, group: ObservedGroup) -> bool:
+    """Make the group save and end if the job must be suspended. Return whether it must."""
+    if not (_is_suspending(decision) or _has_overrun_hold(decision)):
         return False
-    reason = _why_suspending(decision)
+    reason = _choose_suspend_reason(decision)
     why = _explain_suspension(decision, reason)
     decision.learn_attempt(reason=str(reason))
     if reason is Reason.PREEMPTED:  # the job gets that reason once it is back in the queue
@@ -391,21 +418,22 @@ def _suspend(decision: JobDecision, group: ObservedGroup) -> bool:
             decision.job.state, Reason.STORAGE_UNAVAILABLE, f"{why}; {group.report.message}"
         )
     elif decision.job.reason != Reason.STORAGE_UNAVAILABLE:
-        # It stays until the group has ended, see ``_outwaits_storage``.
+        # A storage reason must stay until the group has ended, see ``_may_wait_for_storage``.
         decision.set_job_state(
             decision.job.state,
             reason,
-            _ending_text(f"{why}; saving its state and ending its ranks", group),
+            _add_unreachable_note(f"{why}; saving its state and ending its ranks", group),
         )
+    # A planned attempt may have no group to end yet.
     if decision.attempt.state is AttemptState.PLANNED and group.presence is GroupPresence.ABSENT:
-        _remove(decision, message="it had not started")
+        _begin_removal(decision, message="it had not started")
     else:
         grace_s = grace_period(decision.job.spec.timeouts.grace_s, decision.attempt.ranks)
-        _end(decision, group, grace_s, save=True, will_resume=reason is not Reason.TAKEN_DOWN)
+        _end_group(decision, group, grace_s, save=True, will_resume=reason is not Reason.TAKEN_DOWN)
     return True
 
 
-def _outwaits_storage(decision: JobDecision) -> bool:
+def _may_wait_for_storage(decision: JobDecision) -> bool:
     """Return whether a suspend has no deadline, because the job had to wait for its storage.
 
     Limits of cost and time still apply.
@@ -413,12 +441,12 @@ def _outwaits_storage(decision: JobDecision) -> bool:
     # A job can fake an outage, and must not defy an operator or the queue.
     if decision.job.suspended_by is not None or decision.must_leave:
         return False
-    limit = run_deadline(decision.job)
+    deadline = run_deadline(decision.job)
     return (
         decision.job.reason == Reason.STORAGE_UNAVAILABLE
         and _has_responded(decision, within_s=FINAL_SAVE_S)
         and decision.hold is None
-        and (limit is None or decision.now < limit)
+        and (deadline is None or decision.now < deadline)
     )
 
 
@@ -427,31 +455,37 @@ def _has_responded(decision: JobDecision, within_s: float) -> bool:
     return silent_since is None or decision.now - silent_since < within_s
 
 
-def _ending_text(text: str, group: ObservedGroup) -> str:
+def _add_unreachable_note(text: str, group: ObservedGroup) -> str:
     return f"{text}; {group.away}" if group.away is not None else text
 
 
 def _handle_run_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
-    limit = run_deadline(decision.job)
+    """Make the group save and end at ``timeouts.run_hours``. Return whether that time has come."""
+    deadline = run_deadline(decision.job)
+    # A job whose ranks have all succeeded may store its results, unless it is being ended already.
     is_finishing = (
         decision.attempt.have_all_ranks_succeeded
         and decision.job.reason != Reason.STORAGE_UNAVAILABLE
     )
-    if limit is None or (is_finishing and decision.attempt.reason != Reason.RUN_TIMEOUT):
+    if deadline is None or (is_finishing and decision.attempt.reason != Reason.RUN_TIMEOUT):
         return False
-    if decision.now < limit:
-        decision.look_again(limit)
+    if decision.now < deadline:
+        decision.look_again(deadline)
         return False
     if decision.attempt.reason != Reason.RUN_TIMEOUT:
         text = run_timeout_text(decision.job)
         decision.tell(EventReason.ENDING, text)
         decision.learn_attempt(reason=str(Reason.RUN_TIMEOUT), message=text)
     grace_s = grace_period(decision.job.spec.timeouts.grace_s, decision.attempt.ranks)
-    _end(decision, group, grace_s, save=True)
+    _end_group(decision, group, grace_s, save=True)
     return True
 
 
 def _handle_absence(decision: JobDecision, group: ObservedGroup) -> bool:
+    """Handle a group that Ray no longer knows. Return whether this rule applies.
+
+    The attempt is lost once its ranks have certainly ended. Until then, the job only waits.
+    """
     absence = group.view.absence
     if (
         group.presence is not GroupPresence.ABSENT
@@ -463,11 +497,14 @@ def _handle_absence(decision: JobDecision, group: ObservedGroup) -> bool:
         return False  # the group is not created yet
     if _is_over(decision, group.view):
         lose_attempt(
-            decision, Reason.GROUP_LOST, MISSING[absence.missing], decision.now - absence.for_s
+            decision,
+            Reason.GROUP_LOST,
+            ABSENCE_MESSAGES[absence.missing],
+            decision.now - absence.for_s,
         )
     elif group.away is not None:
         text = (
-            f"{group.away}; {MISSING[absence.missing]}; "
+            f"{group.away}; {ABSENCE_MESSAGES[absence.missing]}; "
             "the job starts again once all its old ranks have ended"
         )
         decision.set_job_state(decision.job.state, Reason.UNREACHABLE, text)
@@ -475,19 +512,20 @@ def _handle_absence(decision: JobDecision, group: ObservedGroup) -> bool:
 
 
 def _handle_start_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
-    getting_ready = decision.attempt.state is AttemptState.PLANNED or (
+    """Give up an attempt whose group takes too long to get ready. Return whether it has."""
+    is_getting_ready = decision.attempt.state is AttemptState.PLANNED or (
         group.report is not None
         and group.report.phase in (GroupPhase.PLACING, GroupPhase.WARMING)
         and decision.attempt.started_at is None
     )
-    if not getting_ready or group.presence is GroupPresence.UNKNOWN:
+    if not is_getting_ready or group.presence is GroupPresence.UNKNOWN:
         return False
     start_s = decision.job.spec.timeouts.start_s
-    prepares = (
+    needs_preparation = (
         decision.attempt.state is not AttemptState.PLANNED
         and build_group_spec(decision.job, decision.attempt, group.roots).prepares
     )
-    prepare_s = decision.job.spec.timeouts.prepare_s if prepares else 0.0
+    prepare_s = decision.job.spec.timeouts.prepare_s if needs_preparation else 0.0
     left_s = start_s + prepare_s + START_MARGIN_S - group.view.in_state_s
     if left_s > 0:
         decision.look_again(decision.now + left_s)
@@ -503,6 +541,7 @@ def _handle_start_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
 
 
 def _create_group(decision: JobDecision, group: ObservedGroup) -> bool:
+    """Create a planned attempt's group until it answers. Return whether this rule applies."""
     may_be_missing = group.presence in (GroupPresence.ABSENT, GroupPresence.SILENT)
     if decision.attempt.state is not AttemptState.PLANNED or not may_be_missing:
         return False
@@ -511,9 +550,11 @@ def _create_group(decision: JobDecision, group: ObservedGroup) -> bool:
 
 
 def _show_unreachable(decision: JobDecision, group: ObservedGroup) -> None:
+    """Say in the job's reason and message that its group does not answer, and what follows."""
     why = f" ({group.view.problem})" if group.view.problem is not None else ""
     absence = group.view.absence
     state = decision.job.state
+    # Ray does not answer, and its cluster has been gone for longer than ranks can survive.
     if group.presence is GroupPresence.UNKNOWN and absence is not None and absence.over_in_s == 0:
         consequence = "its ranks have ended; it is placed again when a cluster is available"
         if state is JobState.RUNNING:
@@ -523,24 +564,28 @@ def _show_unreachable(decision: JobDecision, group: ObservedGroup) -> None:
     decision.set_job_state(state, Reason.UNREACHABLE, f"{group.away}; {consequence}{why}")
 
 
-def _follow(decision: JobDecision, group: ObservedGroup) -> bool:
+def _follow_report(decision: JobDecision, group: ObservedGroup) -> bool:
+    """Make the job's state follow the phase of its group. Return whether there is a report.
+
+    Also send the group a changed spec.
+    """
     if group.away is not None:
         _show_unreachable(decision, group)
     report = group.report
     if report is None:
         return False
-    shown = STATE_OF_PHASE[report.phase]
+    phase_state = STATE_OF_PHASE[report.phase]  # None while the group ends
     has_old_spec = report.revision is not None and report.revision < decision.job.turn.revision
-    if shown is not None and has_old_spec:
+    if phase_state is not None and has_old_spec:
         spec = build_group_spec(decision.job, decision.attempt, group.roots)
         decision.add_action(ReviseGroup(spec, tuple(decision.job.spec.secrets)))
     if report.waits_for_storage:
         state = JobState.RECOVERING if report.phase is GroupPhase.RECOVERING else decision.job.state
         decision.set_job_state(state, Reason.STORAGE_UNAVAILABLE, report.message)
         return True
-    if shown is None:
+    if phase_state is None:
         return True
-    state, reason, text = shown
+    state, reason, text = phase_state
     if state is JobState.STARTING and decision.job.state in (JobState.RUNNING, JobState.RECOVERING):
         state = JobState.RECOVERING
         reason = Reason.RECOVERING
@@ -553,40 +598,44 @@ def _follow(decision: JobDecision, group: ObservedGroup) -> bool:
 
 RULES: tuple[Callable[[JobDecision, ObservedGroup], bool], ...] = (
     _handle_outcome,
-    _cancel,
-    _suspend,
+    _handle_cancel,
+    _handle_suspend,
     _handle_run_timeout,
     _handle_absence,
     _handle_start_timeout,
     _create_group,
-    _follow,
+    _follow_report,
 )
 
 
-def _end(
+def _end_group(
     decision: JobDecision,
     group: ObservedGroup,
     grace_s: float,
     save: bool,
     will_resume: bool = False,
 ) -> None:
-    """Ask the group to end, in each pass until its outcome is known or the time is up."""
+    """Ask the group to end, in each pass until its outcome is known or the time is up.
+
+    ``grace_s``: between SIGTERM and SIGKILL. ``save``: store the newest state first.
+    ``will_resume``: the job is being suspended.
+    """
     if decision.attempt.state is not AttemptState.ENDING:
         decision.set_attempt_state(AttemptState.ENDING)
         group = replace(group, view=replace(group.view, in_state_s=0.0))
     limit_s = _time_to_end_s(decision, grace_s, save)
-    if will_resume and _outwaits_storage(decision):
-        left_s = END_MARGIN_S
+    if will_resume and _may_wait_for_storage(decision):
+        left_s = END_MARGIN_S  # in each pass, so the time is never up
     else:
         left_s = limit_s - group.view.in_state_s
     if _is_over(decision, group.view):
         if will_resume:
             record_loss_while_leaving(decision, report=None)
-        _remove(decision, message="its group disappeared before it reported an outcome")
+        _begin_removal(decision, message="its group disappeared before it reported an outcome")
     elif left_s <= 0:
         text = f"its group did not end within {limit_s:g} s"
         decision.tell(EventReason.ENDING, f"{text}; KeepStep removes it")
-        _remove(decision, message=text)
+        _begin_removal(decision, message=text)
     else:
         decision.add_action(
             EndGroup(decision.job.id, decision.attempt.number, grace_s, save, will_resume)
@@ -607,34 +656,39 @@ def _time_to_end_s(decision: JobDecision, grace_s: float, save: bool) -> float:
     return grace_s + END_MARGIN_S
 
 
-def _remove(decision: JobDecision, outcome: Outcome | None = None, **facts: Any) -> None:
+def _begin_removal(decision: JobDecision, outcome: Outcome | None = None, **facts: Any) -> None:
+    """Mark the attempt as REMOVING, and remove its group. ``facts``: more of its fields."""
     # If the server has preempted the job, no report says why.
-    if decision.attempt.reason == facts.get("reason", decision.attempt.reason) == Reason.PREEMPTED:
+    was_preempted = decision.attempt.reason == Reason.PREEMPTED
+    if was_preempted and facts.get("reason", Reason.PREEMPTED) == Reason.PREEMPTED:
         facts["message"] = "; ".join(filter(None, (OVERSTAYED, facts.get("message"))))
-    decision.set_attempt_state(
-        AttemptState.REMOVING, outcome=outcome, **{"ended_at": decision.now, **facts}
-    )
+    facts.setdefault("ended_at", decision.now)
+    decision.set_attempt_state(AttemptState.REMOVING, outcome=outcome, **facts)
     decision.add_action(RemoveGroup(decision.job.id, decision.attempt.number))
 
 
 def _handle_removal(
     decision: JobDecision, view: GroupView, removed: bool, problem: str | None
 ) -> None:
+    """Remove the group of a REMOVING attempt until it is certainly gone. Then end the attempt.
+
+    ``removed``: a removal had finished before this ``view``. ``problem``: why the last one failed.
+    """
     job = decision.job
     attempt = decision.attempt
-    unsettled = attempt.outcome not in (Outcome.SUCCEEDED, Outcome.FAILED)
+    has_final_outcome = attempt.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)
     out_of_reach = (
         view.presence is GroupPresence.ABSENT
         and view.absence is not None
         and view.absence.out_of_reach
     )
-    cancelled_late = (
+    is_newly_cancelled = (
         job.desired is DesiredJobState.CANCEL
-        and unsettled
+        and not has_final_outcome
         and not job.state.final
         and job.state is not JobState.CANCELLING
     )
-    if cancelled_late:
+    if is_newly_cancelled:
         decision.set_job_state(
             JobState.CANCELLING, Reason.CANCEL_REQUESTED, "cancel requested; removing its resources"
         )
@@ -656,7 +710,7 @@ def _handle_removal(
         decision.set_attempt_state(AttemptState.ENDED)
         give_up_verdicts(decision)
         if not job.state.final:
-            _settle(decision)
+            _settle_after_removal(decision)
         return
     elif problem is not None:
         _explain_slow_removal(decision, f"cannot be removed yet: {problem}; KeepStep tries again")
@@ -671,7 +725,7 @@ def _explain_slow_removal(decision: JobDecision, why: str) -> None:
         )
 
 
-def _settle(decision: JobDecision) -> None:
+def _settle_after_removal(decision: JobDecision) -> None:
     """Set the job's next state after its attempt was removed completely."""
     if has_made_progress(decision.job, decision.attempt):
         decision.learn(stalled=0)
@@ -688,13 +742,14 @@ def _settle(decision: JobDecision) -> None:
 
 
 def _set_next_state(decision: JobDecision) -> None:
+    """End, suspend or requeue a job whose attempt has ended, by its outcome and the user's wish."""
     job = decision.job
     attempt = decision.attempt
     if attempt.outcome is Outcome.SUCCEEDED:
         decision.set_job_state(
             JobState.SUCCEEDED, Reason.COMPLETED, attempt.message, ended_at=attempt.ended_at
         )
-    elif job.state is JobState.CANCELLING and job.is_at_target:
+    elif job.state is JobState.CANCELLING and job.is_at_target:  # its own study has stopped it
         decision.set_job_state(
             JobState.SUCCEEDED,
             Reason.COMPLETED,
@@ -728,6 +783,7 @@ def _set_next_state(decision: JobDecision) -> None:
 
 
 def _hold_or_requeue(decision: JobDecision) -> None:
+    """Put a job that should still run back into the queue, unless a hold keeps it suspended."""
     job = decision.job
     attempt = decision.attempt
     hold = make_rung_hold(job) if attempt.reason == Reason.AT_RUNG else decision.hold

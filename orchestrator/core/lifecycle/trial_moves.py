@@ -37,31 +37,35 @@ from workers.contract.messages import FailureClass, GroupPhase, GroupReport, Inc
 from workers.policy.diagnosis.protection import SNAPSHOTS
 from workers.policy.model.causes import FailureCause
 
-CRASHES = 3  # on one node, and so many times as many as on any other
+MIN_CRASHES = 3  # on one node, and so many times as many as on any other
 RETURNED_CRASHES = 2  # on its successor; one may be chance
 KEPT_CRASHES = 8
 KEPT_RESULTS = 8
-PROOF_GAPS = 5  # random crashes pause for so many times the longer of two gaps in 1 of 21 cases
+# A job is well after this many times its longest gap between crashes. With two gaps, random crashes
+# pause for so long in only 1 of 21 cases.
+PROOF_GAPS = 5
 MIN_PROOF_S = 60.0
 LONG_WAIT_S = 600.0  # of slow training; a free node is warm sooner
-REST_S = DAY  # after a move that did not help
+REPEAT_MOVE_AFTER_S = DAY  # after a move that did not help
 
 NodesByRank = Mapping[int, NodePlace]
 
 
 def find_unwanted_node(job: Job, attempt: Attempt, now: float) -> int | None:
-    """Return the index of the node that the job wants to leave."""
+    """Return the index of the node that the job wants to leave, or None if it asks for no move."""
     history = job.turn.node_history
     if history.move is None or history.move.successor is not None:
         return None
     if not _moves_without_loss(job) and all(now - crash.at > HOUR for crash in history.crashes):
         return None  # it can only move at its next failure, and would pay for the spare until then
-    return next(
-        (place.index for place in attempt.nodes if place.node_id == history.move.node.node_id), None
-    )
+    for place in attempt.nodes:
+        if place.node_id == history.move.node.node_id:
+            return place.index
+    return None
 
 
 def _moves_without_loss(job: Job) -> bool:
+    """Return whether the job can change nodes at once: it has snapshots, and no resume warning."""
     return job.turn.can_resume is not False and job.protection.report == SNAPSHOTS
 
 
@@ -71,24 +75,27 @@ def watch_nodes(decision: JobDecision, report: GroupReport, has_new_stage: bool)
         return
     history = _add_crashes(decision, decision.job.turn.node_history, report.incidents)
     if has_new_stage:
-        history = _forget_speed(decision, history, history.speed.ranks)
+        history = _reset_speed(decision, history, history.speed.ranks)
     # The names in a report are not validated.
-    held = {place.index: place for place in decision.attempt.nodes}
+    places_by_index = {place.index: place for place in decision.attempt.nodes}
     ranks = [
         rank
         for rank in decision.attempt.ranks
-        if not rank.serves and rank.generation == report.generation and rank.node_index in held
+        if not rank.serves
+        and rank.generation == report.generation
+        and rank.node_index in places_by_index
     ]
-    places = {rank.rank: held[rank.node_index] for rank in ranks}
+    places = {rank.rank: places_by_index[rank.node_index] for rank in ranks}
     if report.phase is GroupPhase.RUNNING and ranks:
         if len(ranks) != history.speed.ranks:
-            history = _forget_speed(decision, history, len(ranks))
+            history = _reset_speed(decision, history, len(ranks))
         history = replace(history, speed=sample_speed(decision, history.speed, ranks))
     is_active = report.phase in (GroupPhase.RUNNING, GroupPhase.RECOVERING)
     if is_active and _has_all_ranks(decision.attempt, report):
-        if history.move is not None:
-            follow = _judge_move if history.move.successor else _await_move
-            history = follow(decision, history, history.move, places)
+        if history.move and history.move.successor:
+            history = _judge_move(decision, history, history.move, places)
+        elif history.move:
+            history = _await_move(decision, history, history.move, places)
         new_move = _move_for_crashes(decision, history, places)
         if new_move is None:
             new_move = _move_for_speed(decision, history, places)
@@ -97,26 +104,35 @@ def watch_nodes(decision: JobDecision, report: GroupReport, has_new_stage: bool)
 
 
 def _has_all_ranks(attempt: Attempt, report: GroupReport) -> bool:
-    """Never true for coordinators of 0.2, which cannot make a trial move."""
+    """Return whether each active node, and no other, has reported ranks of this generation.
+
+    That is never true for coordinators of 0.2, which cannot make a trial move.
+    """
     reporting = {rank.node_index for rank in attempt.ranks if rank.generation == report.generation}
     return report.nodes is not None and report.nodes.lineup == frozenset(reporting)
 
 
 def _trained_s(decision: JobDecision) -> float:
+    """Return the time on the job's own clock, which runs only during new steps."""
     return decision.job.pace.total.stepping_s
 
 
-def _forget_speed(decision: JobDecision, history: NodeHistory, ranks: int) -> NodeHistory:
+def _reset_speed(decision: JobDecision, history: NodeHistory, ranks: int) -> NodeHistory:
+    """Drop the speed samples and any move for speed, after a new stage or number of ``ranks``."""
     move = None if history.move and history.move.is_for_speed else history.move
-    # Until then, earlier steps or the warm-up decide the median.
-    steps = decision.job.pace.total.steps + RING // 2
-    return replace(history, speed=SpeedSamples(ranks, _trained_s(decision), steps), move=move)
+    # A rank takes the median of its last RING steps. Until half of them are new, earlier steps or
+    # the warm-up decide it.
+    sample_from_step = decision.job.pace.total.steps + RING // 2
+    speed = SpeedSamples(ranks=ranks, trained_s=_trained_s(decision), steps=sample_from_step)
+    return replace(history, speed=speed, move=move)
 
 
 def _is_crash(incident: Incident) -> bool:
+    """Return whether an incident ended a generation, and its blamed rank's node may be at fault."""
     if incident.blamed_rank is None or incident.number:
         return False
-    # Those of the infrastructure come from a SIGSTOP or a drill.
+    # A hang counts only if its cause is unknown. Infrastructure hangs come from a SIGSTOP or a
+    # drill.
     if incident.cause == FailureCause.HANG:
         return incident.kind is FailureClass.UNKNOWN
     return gives_strike(incident)
@@ -125,30 +141,33 @@ def _is_crash(incident: Incident) -> bool:
 def _add_crashes(
     decision: JobDecision, history: NodeHistory, incidents: Sequence[Incident]
 ) -> NodeHistory:
-    """Count an incident once it is closed, because its blame may change until then.
+    """Add the new crashes among ``incidents`` to the history, and drop the old ones.
 
-    Those that one recovery closes count once.
+    An incident counts once it is closed, because its blame may change until then. Those that one
+    recovery closes count once.
     """
     closed = (
         incident
         for incident in incidents
         if incident.recovered_at is not None and incident.key > history.incidents_seen
     )
-    new = list(filter(_is_crash, closed))
-    added = {
+    new_crashes = list(filter(_is_crash, closed))
+    by_recovery_time = {
         incident.recovered_at: CrashRecord(incident.blamed_node, decision.now, _trained_s(decision))
-        for incident in new
+        for incident in new_crashes
         if incident.blamed_node
     }
     crashes = tuple(
         crash
-        for crash in (*history.crashes, *added.values())
+        for crash in (*history.crashes, *by_recovery_time.values())
         if decision.now - crash.at < STRIKE_LIFE_S
     )
     return replace(
         history,
         crashes=crashes[-KEPT_CRASHES:],
-        incidents_seen=max((incident.key for incident in new), default=history.incidents_seen),
+        incidents_seen=max(
+            (incident.key for incident in new_crashes), default=history.incidents_seen
+        ),
     )
 
 
@@ -158,45 +177,52 @@ def _add_crashes(
 def _move_for_crashes(
     decision: JobDecision, history: NodeHistory, places: NodesByRank
 ) -> TrialMove | None:
+    """Announce and return a move off the node with by far the most crashes; None if none is due."""
     move = history.move
-    if len(history.crashes) < CRASHES or (move and not move.successor and not move.is_for_speed):
+    awaits_such_move = move and not move.successor and not move.is_for_speed
+    if len(history.crashes) < MIN_CRASHES or awaits_such_move:
         return None
-    (node_id, count), *others = Counter(crash.node_id for crash in history.crashes).most_common(2)
-    runner_up_count = others[0][1] if others else 1
-    if count < CRASHES * runner_up_count:
+    crashes_by_node = Counter(crash.node_id for crash in history.crashes)
+    (node_id, count), *others = crashes_by_node.most_common()
+    runner_up_count = max((other_count for _, other_count in others), default=1)
+    if count < MIN_CRASHES * runner_up_count:
         return None
     rank = _find_rank(places, node_id)
     if rank is None:
         return None
+    # The crashes have recently followed the job to this node, so another move would not help
+    # either.
     if any(
         result.node_id == node_id and not result.is_for_speed
-        for result in _recent_vain_moves(decision, history)
+        for result in _recent_failed_moves(decision, history)
     ):
         return None
     crash_times = [crash.trained_s for crash in history.crashes if crash.node_id == node_id]
     longest_gap_s = max(later - earlier for earlier, later in pairwise(crash_times))
-    _announce(decision, f"ranks have failed {count} times on node {places[rank].label}")
-    return TrialMove(places[rank], rank, max(MIN_PROOF_S, PROOF_GAPS * longest_gap_s))
+    _announce_move(decision, f"ranks have failed {count} times on node {places[rank].label}")
+    return TrialMove(places[rank], rank, proof_s=max(MIN_PROOF_S, PROOF_GAPS * longest_gap_s))
 
 
 def _move_for_speed(
     decision: JobDecision, history: NodeHistory, places: NodesByRank
 ) -> TrialMove | None:
+    """Announce and return a move off a slow node that has cost too much; None if none is due."""
     speed = history.speed
     move = history.move
     if speed.lost_s < tolerated_loss_s(decision.job):
         return None
+    # It may replace only a move for crashes that has already taken place.
     if move and (move.is_for_speed or not move.successor):
         return None
-    # On any node: many ranks may have more work.
-    if any(result.is_for_speed for result in _recent_vain_moves(decision, history)):
+    # A failed move for speed counts whatever its node, because many ranks may just have more work.
+    if any(result.is_for_speed for result in _recent_failed_moves(decision, history)):
         return None
     if not _moves_without_loss(decision.job):
         return None
     rank = _find_rank(places, speed.slow_node_id)
     if rank is None:
         return None
-    _announce(
+    _announce_move(
         decision,
         f"waiting for a slow rank on node {places[rank].label} has cost "
         f"{format_duration(speed.lost_s)}",
@@ -204,25 +230,26 @@ def _move_for_speed(
     return TrialMove(
         places[rank],
         rank,
-        2 * speed.lost_s,
+        proof_s=2 * speed.lost_s,
         slow_step_s=speed.step_times[-1],
         trained_s=_trained_s(decision),
     )
 
 
 def _find_rank(places: NodesByRank, node_id: str | None) -> int | None:
+    """Return a rank that runs on this node, or None if the job does not train there."""
     return next((rank for rank, place in places.items() if place.node_id == node_id), None)
 
 
-def _recent_vain_moves(decision: JobDecision, history: NodeHistory) -> list[MoveResult]:
+def _recent_failed_moves(decision: JobDecision, history: NodeHistory) -> list[MoveResult]:
     return [
         result
         for result in history.results
-        if not result.has_helped and decision.now - result.at < REST_S
+        if not result.has_helped and decision.now - result.at < REPEAT_MOVE_AFTER_S
     ]
 
 
-def _announce(decision: JobDecision, trouble: str) -> None:
+def _announce_move(decision: JobDecision, trouble: str) -> None:
     when = "as soon as" if _moves_without_loss(decision.job) else "at its next failure, if"
     decision.tell(
         EventReason.NODES_CHANGING,
@@ -248,11 +275,11 @@ def _await_move(
             history, move=replace(move, successor=successor, trained_s=_trained_s(decision))
         )
     if move.is_for_speed:
-        is_over = history.speed.slow_node_id != move.node.node_id
+        has_trouble_ended = history.speed.slow_node_id != move.node.node_id
     else:
         has_crashes = any(crash.node_id == move.node.node_id for crash in history.crashes)
-        is_over = _has_proof(decision, history, move) or not has_crashes
-    if not is_over:
+        has_trouble_ended = _has_trained_enough(decision, history, move) or not has_crashes
+    if not has_trouble_ended:
         return replace(history, move=_report_wait(decision, move))
     decision.tell(
         EventReason.NODES_CHANGING,
@@ -288,8 +315,11 @@ def _report_wait(decision: JobDecision, move: TrialMove) -> TrialMove:
 # after the move
 
 
-def _has_proof(decision: JobDecision, history: NodeHistory, move: TrialMove) -> bool:
-    """Return whether the job has trained for long enough to judge."""
+def _has_trained_enough(decision: JobDecision, history: NodeHistory, move: TrialMove) -> bool:
+    """Return whether the job has trained for long enough to judge the move.
+
+    For crashes, that time starts again with each new crash.
+    """
     if move.is_for_speed:
         return (
             _trained_s(decision) - move.trained_s >= move.proof_s
@@ -302,30 +332,33 @@ def _has_proof(decision: JobDecision, history: NodeHistory, move: TrialMove) -> 
 def _judge_move(
     decision: JobDecision, history: NodeHistory, move: TrialMove, places: NodesByRank
 ) -> NodeHistory:
-    old = move.node
-    new = move.successor
+    """Decide whether a move has helped, and record the result. Do nothing if it is too early."""
+    old_node = move.node
+    new_node = move.successor
     speed = history.speed
-    assert new is not None
-    # It is back, so its health says nothing against that node.
-    if _find_rank(places, old.node_id) is not None:
+    assert new_node is not None
+    # If the job is back on the old node, being well says nothing against that node.
+    if _find_rank(places, old_node.node_id) is not None:
         return replace(history, move=None)
-    if move.slow_step_s is None:
-        new_crashes = [crash for crash in history.crashes if crash.node_id == new.node_id]
-        has_followed = len(new_crashes) >= RETURNED_CRASHES
-        if not (has_followed or _has_proof(decision, history, move)):
+    if move.slow_step_s is None:  # it moved because of crashes
+        new_crashes = [crash for crash in history.crashes if crash.node_id == new_node.node_id]
+        has_trouble_followed = len(new_crashes) >= RETURNED_CRASHES
+        if not (has_trouble_followed or _has_trained_enough(decision, history, move)):
             return history
-        has_helped = not has_followed
-    elif _has_proof(decision, history, move):
-        has_followed = speed.slow_node_id == new.node_id
+        has_helped = not has_trouble_followed
+    elif _has_trained_enough(decision, history, move):
+        has_trouble_followed = speed.slow_node_id == new_node.node_id
         has_helped = (
-            not has_followed and median(speed.step_times) <= (1 - NOISE_SHARE) * move.slow_step_s
+            not has_trouble_followed
+            and median(speed.step_times) <= (1 - NOISE_SHARE) * move.slow_step_s
         )
     else:
         return history
-    blames_script = has_followed and new.node_id not in history.avoided
+    # If the new node is a suspect itself, the trouble there proves nothing about the script.
+    blames_script = has_trouble_followed and new_node.node_id not in history.avoided
     text = _describe_result(decision, move, has_helped, blames_script)
     decision.tell(EventReason.NODES_CHANGED, text)
-    judged_node = old if has_helped else new
+    judged_node = old_node if has_helped else new_node
     result = MoveResult(judged_node.node_id, decision.now, move.is_for_speed, has_helped)
     return replace(history, move=None, results=(*history.results, result)[-KEPT_RESULTS:])
 
@@ -333,6 +366,10 @@ def _judge_move(
 def _describe_result(
     decision: JobDecision, move: TrialMove, has_helped: bool, blames_script: bool
 ) -> str:
+    """Return the event message for a judged move.
+
+    ``blames_script``: the trouble has followed the rank to a node that was not suspect.
+    """
     name = move.node.label
     if has_helped:
         return (

@@ -11,10 +11,12 @@ from orchestrator.core.model.entities import Attempt, Job
 
 def unsaved_steps(job: Job, attempt: Attempt) -> int:
     """Return how many steps a retry has to repeat; 0 if that is unknown."""
-    return max(0, (job.best_step or 0) - (job.stored_step or 0)) if _restores(job, attempt) else 0
+    return (
+        max(0, (job.best_step or 0) - (job.stored_step or 0)) if _calls_restore(job, attempt) else 0
+    )
 
 
-def _restores(job: Job, attempt: Attempt) -> bool:
+def _calls_restore(job: Job, attempt: Attempt) -> bool:
     """Return whether the script calls ``run.restore``.
 
     Any other may have saved its state itself.
@@ -34,16 +36,15 @@ def with_lost_work(step: JobUpdate) -> JobUpdate:
     """Count a newly failed job's unsaved steps as lost, in its ledger and its last incident."""
     job = step.job
     attempt = step.attempt
-    if attempt is None or not _restores(job, attempt):
+    if attempt is None or not _calls_restore(job, attempt):
         return step
-    last = [incident for incident in job.open_incidents[-1:] if incident.last_step is not None]
-    counted = (
-        replace(incident, lost_steps=max(0, (incident.last_step or 0) - (job.stored_step or 0)))
-        for incident in last
-    )
-    return replace(
-        step, incidents=(*step.incidents, *counted), lost_steps=unsaved_steps(job, attempt)
-    )
+    incidents = step.incidents
+    if job.open_incidents:
+        last = job.open_incidents[-1]
+        if last.last_step is not None:
+            lost_steps = max(0, last.last_step - (job.stored_step or 0))
+            incidents += (replace(last, lost_steps=lost_steps),)
+    return replace(step, incidents=incidents, lost_steps=unsaved_steps(job, attempt))
 
 
 def unsaved_remark(job: Job, attempt: Attempt) -> str:

@@ -24,18 +24,20 @@ def record_incidents(
 ) -> None:
     """Save the ``changed`` incidents, and those whose verdict has arrived after they closed."""
     reported = {incident.key: incident for incident in report.incidents}
-    waited = [
+    previously_waiting = [
         reported.get(incident.key, incident)
         for incident in decision.attempt.intake.awaiting_verdict
     ]
-    incidents = {incident.key: _add_verdict(incident, report) for incident in (*waited, *changed)}
+    incidents = {
+        incident.key: _add_verdict(incident, report) for incident in (*previously_waiting, *changed)
+    }
     decision.record(incidents=tuple(incidents.values()))
-    waiting = tuple(filter(_awaits_verdict, incidents.values()))[-KEPT_INCIDENTS:]
-    decision.learn_attempt(intake=replace(decision.attempt.intake, awaiting_verdict=waiting))
+    still_waiting = tuple(filter(_awaits_verdict, incidents.values()))[-KEPT_INCIDENTS:]
+    decision.learn_attempt(intake=replace(decision.attempt.intake, awaiting_verdict=still_waiting))
 
 
 def give_up_verdicts(decision: JobDecision) -> None:
-    """Complete the incidents that still wait for an attempt that has ended."""
+    """Mark the incidents as unverified that still wait for a verdict from an ended attempt."""
     detail = "The attempt ended before a repeated step was compared"
     waiting = decision.attempt.intake.awaiting_verdict
     decision.record(incidents=tuple(mark_unverified(incident, detail) for incident in waiting))
@@ -43,7 +45,10 @@ def give_up_verdicts(decision: JobDecision) -> None:
 
 
 def pause_if_differs(decision: JobDecision, report: GroupReport) -> None:
-    """Suspend the job as its user would, if its spec asks for that."""
+    """Suspend the job if a repeated step had another result, and its spec asks for a pause then.
+
+    It works like a user's request to suspend, and happens at most once per attempt.
+    """
     job = decision.job
     if (
         job.spec.restart.verification != "pause"
@@ -54,15 +59,15 @@ def pause_if_differs(decision: JobDecision, report: GroupReport) -> None:
     has_final_outcome = report.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)
     if job.paused_attempt == report.attempt or has_final_outcome:
         return
-    generations = {
+    differing_generations = {
         resume.generation
         for resume in report.resumes
         if resume.verification is Verification.DIFFERS
     }
     if job.paused_attempt == report.attempt - 1:
         # The user asked for this resume, and knew that it may differ.
-        generations.discard(decision.attempt.first_generation)
-    if generations:
+        differing_generations.discard(decision.attempt.first_generation)
+    if differing_generations:
         decision.learn(desired=DesiredJobState.SUSPEND, paused_attempt=report.attempt)
 
 
@@ -75,6 +80,7 @@ def mark_unverified(incident: Incident, detail: str) -> Incident:
 
 
 def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
+    """Give a recovered incident its verification, if it has none and the report allows one."""
     if not _awaits_verdict(incident):
         return incident
     if incident.action == FollowUp.RESTART_RANK:
@@ -83,7 +89,8 @@ def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
         return mark_unverified(incident, "An earlier release of KeepStep ran this attempt")
     if incident.attempt == report.attempt:  # the coordinator completes its own incidents
         return incident
-    if not report.resumes or (report.first_restore and report.first_restore.source is Source.NONE):
+    has_started_over = report.first_restore and report.first_restore.source is Source.NONE
+    if not report.resumes or has_started_over:
         return mark_unverified(
             incident, "The new attempt has repeated no step that KeepStep could compare"
         )

@@ -54,13 +54,15 @@ class SnapshotSite:
     attempt: int
     generation: int
     nodes: tuple[str, ...]
-    waits_since: float | None = None  # for these nodes; None unless the attempt was lost unsaved
-    ready_nodes: int = 0  # the most that the cluster has had since then
+    # Since when the job has waited for these nodes; None unless the attempt was lost unsaved.
+    waits_since: float | None = None
+    ready_nodes: int = 0  # the most ready nodes that the cluster has had since then
     # A loss while the job left these nodes; the next restore shows what it has cost.
     incident: Incident | None = None
 
     @property
     def is_kept(self) -> bool:
+        """Whether the nodes keep these snapshots for the job's next attempt."""
         return self.waits_since is not None
 
 
@@ -83,9 +85,10 @@ class CopySite:
     attempt: int
     memory_gb: float
     holder: NodePlace | None = None
-    is_acknowledged: bool = False  # until then, the job's reports are about the holder before
+    is_acknowledged: bool = False  # False: the job's reports are still about the previous holder
     obstacle: CopyObstacle | None = None
-    # With the node that trains, as the local nodes of `keepstep up` do.
+    # The holder is on the same machine as the node that trains, as with `keepstep up`'s local
+    # nodes.
     shares_machine: bool = False
     # Ids of earlier holders, whose copy the job may need until the new one has a step.
     withdrawn: tuple[str, ...] = ()
@@ -101,14 +104,14 @@ class SchedulingStatus:
     can_resume: bool | None = None  # True: it has shown that. False: a warning puts it in doubt
     # Its script allows another number of ranks; None: it has not trained yet.
     elastic: bool | None = None
-    save_s: float = 0.0  # for its newest checkpoint
+    save_s: float = 0.0  # how long its newest checkpoint took to write
     restore_s: float = 0.0  # from the newest launch of its ranks to their first step
-    trains_since: float | None = None  # on its current nodes
+    trains_since: float | None = None  # when it began to train on its current nodes
     lineup: tuple[int, int] = (0, 0)  # number and hash of those nodes
     stays_until: float | None = None  # it could not make room, and is not asked again before this
     # The first and the last time that it has said so, without a long break.
     unable_to_save: tuple[float, float] | None = None
-    held_since: float | None = None  # while it has a hold, but still runs
+    held_since: float | None = None  # since when it has had a hold, while it still runs
     retry_at: float | None = None  # it keeps losing attempts, and stays out of the queue until then
     # Counts the changes of its spec and secrets, so that a running group gets each.
     revision: int = 0

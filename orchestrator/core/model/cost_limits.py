@@ -37,7 +37,9 @@ class CostLimit:
             .replace(day=1, hour=0, minute=0, second=0, microsecond=0)
             .timestamp()
         )
-        return self if self.month == month else CostLimit(self.amount, month)
+        if self.month == month:
+            return self
+        return CostLimit(self.amount, month)  # a new month clears the flags
 
 
 @dataclass(frozen=True)
@@ -55,16 +57,17 @@ class CurrentSpending:
 
 
 def evaluate_limit(limit: CostLimit, spending: CurrentSpending) -> CostLimit:
-    coming = spending.spent + spending.stopping
+    """Return the limit with the flags that this spending sets. A flag that is set stays set."""
+    spent_when_paused = spending.spent + spending.stopping
     return replace(
         limit,
-        warned=limit.warned or coming >= WARN_AT * limit.amount,
-        reached=limit.reached or coming >= limit.amount,
+        warned=limit.warned or spent_when_paused >= WARN_AT * limit.amount,
+        reached=limit.reached or spent_when_paused >= limit.amount,
         unpriced=limit.unpriced or bool(spending.missing),
     )
 
 
 def round_limit_up(amount: float) -> float:
     """Return a limit to suggest, with two significant digits."""
-    exact = f"{amount:.9g}"  # or 1.1 * 100 would become 120
+    exact = f"{amount:.9g}"  # drop float noise, or 1.1 * 100 would be rounded up to 120
     return float(Context(prec=2, rounding=ROUND_CEILING).create_decimal(exact))

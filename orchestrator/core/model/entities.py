@@ -165,7 +165,7 @@ class Job:
     project: str = DEFAULT_PROJECT
     user: str = "admin"  # who submitted it
     chosen: tuple[str, ...] = ()  # dotted names of the spec's fields that the server chose
-    turn: SchedulingStatus = field(default_factory=SchedulingStatus)
+    turn: SchedulingStatus = field(default_factory=SchedulingStatus)  # the scheduler's state
     chain: JobDependencies = field(default_factory=JobDependencies)
     cost_limit: CostLimit | None = None
     set_state: ExperimentState | None = None  # None unless it is a sweep or a study
@@ -179,7 +179,9 @@ class Job:
 
     @property
     def kind(self) -> Literal["job", "sweep", "study"]:
-        return "sweep" if self.spec.sweep else "study" if self.spec.study else "job"
+        if self.spec.sweep:
+            return "sweep"
+        return "study" if self.spec.study else "job"
 
     @property
     def results_id(self) -> str:
@@ -193,7 +195,7 @@ class Job:
     def is_at_target(self) -> bool:
         """Whether it is a trial that its study stops because it has reached the target.
 
-        Members with rungs have ``success.steps``.
+        Members with rungs have a ``stop_at`` too, but they also have ``success.steps``.
         """
         return (
             self.spec.trial is not None
@@ -203,15 +205,15 @@ class Job:
 
     @property
     def is_paused_by_verification(self) -> bool:
+        """Whether KeepStep, not the user, has suspended it, because a resume gave other results."""
         return self.desired is DesiredJobState.SUSPEND and self.paused_attempt == self.attempt
 
     @property
     def preemptible(self) -> bool:
-        return (
-            self.turn.can_resume is True
-            if self.spec.preemptible == "auto"
-            else self.spec.preemptible
-        )
+        """Whether others may preempt it. With "auto", it must first show that it can resume."""
+        if self.spec.preemptible == "auto":
+            return self.turn.can_resume is True
+        return self.spec.preemptible
 
     @property
     def copy_site(self) -> CopySite | None:
@@ -223,25 +225,24 @@ class Job:
     def has_copy(self) -> bool:
         """Whether its copy holder has a whole step."""
         site = self.copy_site
-        behind = self.pace.behind
+        lag = self.pace.behind
         return (
             site is not None
             and site.is_acknowledged
-            and behind is not None
-            and behind.on_peers is not None
+            and lag is not None
+            and lag.on_peers is not None
         )
 
     @property
     def stored_step(self) -> int | None:
-        """Step of the checkpoint from which the next attempt would continue."""
-        return (
-            self.checkpoint_step
-            if self.checkpoint_step is not None or self.origin is None
-            else self.origin.step
-        )
+        """Step of the checkpoint from which the next attempt would continue; None: it has none."""
+        if self.checkpoint_step is None and self.origin is not None:
+            return self.origin.step
+        return self.checkpoint_step
 
 
 def is_training(job: Job) -> bool:
+    """Return whether a job is running and reachable, and its user wants it to go on."""
     return (
         job.state is JobState.RUNNING
         and job.desired is DesiredJobState.RUN

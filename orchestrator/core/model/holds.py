@@ -14,11 +14,14 @@ from orchestrator.core.model.entities import Job
 from orchestrator.core.model.projects import Project
 from orchestrator.core.model.states import DesiredJobState, JobState
 
-# Besides four steps and two saves. After that, a job is suspended even if it loses steps.
+# A held job gets this long to pause, plus the time of four steps and two saves. After that, it is
+# suspended even if it loses steps.
 PAUSE_WITHIN_S = 600.0
 
 
 class JobHold(NamedTuple):
+    """Why a job is held. ``why`` and ``remedy`` are clauses of the job's message."""
+
     reason: Reason
     why: str
     remedy: str
@@ -27,33 +30,41 @@ class JobHold(NamedTuple):
 def find_hold(
     job: Job, sets: Mapping[str, Job], projects: Mapping[str, Project], now: float
 ) -> JobHold | None:
-    """Return what holds a job or a set back. ``sets``: those that have not ended, by id."""
-    owner = sets.get(job.member_of)
+    """Return why a job or an experiment must stay suspended, or None if it may run.
+
+    ``sets``: the experiments that have not ended, by id.
+    """
+    experiment = sets.get(job.member_of)
     if is_paused_at_rung(job):
         return make_rung_hold(job)
-    if owner is not None and (owner.desired is DesiredJobState.SUSPEND or owner.suspended_by):
+    if experiment is not None and _is_suspend_requested(experiment):
         return JobHold(
             Reason.SUSPENDED,
-            f"{owner.kind} {owner.id} is suspended",
-            f"run `keepstep resume {owner.id}`",
+            f"{experiment.kind} {experiment.id} is suspended",
+            f"run `keepstep resume {experiment.id}`",
         )
-    for limited in (job, owner):
-        if limited is not None and (limit := limited.cost_limit) is not None and limit.reached:
-            who = "it" if limited is job else f"{limited.kind} {limited.id}"
-            return JobHold(
-                Reason.COST_LIMIT_REACHED,
-                f"{who} has reached its max_cost of {limit.amount:,.10g}",
-                advise_raising_limit(limited),
-            )
-    project = projects.get(job.project)
-    if project and (limit := project.cost_limit) is not None and limit.in_month(now).reached:
-        why = f"project {project.name} has reached its monthly max_cost of {limit.amount:,.10g}"
+    for limited in (job, experiment):
+        if limited is None or limited.cost_limit is None or not limited.cost_limit.reached:
+            continue
+        who = "it" if limited is job else f"{limited.kind} {limited.id}"
         return JobHold(
             Reason.COST_LIMIT_REACHED,
-            why,
+            f"{who} has reached its max_cost of {limited.cost_limit.amount:,.10g}",
+            advise_raising_limit(limited),
+        )
+    project = projects.get(job.project)
+    if project and project.cost_limit is not None and project.cost_limit.in_month(now).reached:
+        amount = project.cost_limit.amount
+        return JobHold(
+            Reason.COST_LIMIT_REACHED,
+            f"project {project.name} has reached its monthly max_cost of {amount:,.10g}",
             f"wait for the next month, or {advise_raising_limit(project)}",
         )
     return None
+
+
+def _is_suspend_requested(experiment: Job) -> bool:
+    return experiment.desired is DesiredJobState.SUSPEND or bool(experiment.suspended_by)
 
 
 def list_hold_causes(
@@ -63,16 +74,13 @@ def list_hold_causes(
 
     While this stays equal, so does the hold of each job.
     """
-    suspended = [
-        one.id
-        for one in sets.values()
-        if one.desired is DesiredJobState.SUSPEND or one.suspended_by
-    ]
+    suspended_ids = [one.id for one in sets.values() if _is_suspend_requested(one)]
     limits = [(one.id, one.cost_limit) for one in sets.values() if one.cost_limit]
-    limits += [
-        (name, one.cost_limit.in_month(now)) for name, one in projects.items() if one.cost_limit
-    ]
-    return [*suspended, *((owner, limit) for owner, limit in limits if limit.reached)]
+    for name, project in projects.items():
+        if project.cost_limit:
+            limits.append((name, project.cost_limit.in_month(now)))
+    reached_limits = [(owner, limit) for owner, limit in limits if limit.reached]
+    return [*suspended_ids, *reached_limits]
 
 
 def make_rung_hold(job: Job) -> JobHold:
@@ -86,7 +94,7 @@ def make_rung_hold(job: Job) -> JobHold:
 def is_paused_at_rung(job: Job) -> bool:
     """Return whether a member of a sweep has stopped at its rung.
 
-    ``_RESTS`` in ``open_jobs`` has the same rule.
+    ``_RESTS_AT_RUNG`` in ``open_jobs`` has the same rule.
     """
     return (
         job.stop_at is not None

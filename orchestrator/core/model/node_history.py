@@ -30,7 +30,7 @@ class SpeedSamples:
     step_times: tuple[float, ...] = ()
     usual_s: float | None = None  # the best step time that has lasted, since the last slowdown
     slow_node_id: str | None = None
-    lost_s: float = 0.0  # by waiting for that node
+    lost_s: float = 0.0  # the time that waiting for that node has cost
 
 
 @dataclass(frozen=True)
@@ -42,7 +42,7 @@ class TrialMove:
 
     node: NodePlace
     rank: int
-    proof_s: float  # of training without trouble show that the job is well
+    proof_s: float  # this much training without trouble shows that the job is well
     slow_step_s: float | None = None  # None: the trouble is crashes
     successor: NodePlace | None = None
     trained_s: float = 0.0  # at the move; until then, when a slow job asked for it

@@ -18,7 +18,9 @@ NodeLabels = Mapping[str, str]
 
 def get_label(labels: NodeLabels, name: str) -> str:
     """Return the value of a node's label; empty if it has none."""
-    return labels.get(name) or (labels.get(RAY_GPU_TYPE, "") if name == GPU_TYPE else "")
+    if name == GPU_TYPE:  # an operator's label wins over Ray's
+        return labels.get(name) or labels.get(RAY_GPU_TYPE, "")
+    return labels.get(name) or ""
 
 
 @lru_cache(maxsize=4096)
@@ -27,22 +29,24 @@ def matches_gpu_type(wanted: str, reported: str) -> bool:
 
     RTX4090 also names RTX 4090.
     """
-    asked = set(_words(wanted))
-    found = _words(reported)
-    return (asked - BRANDS or asked) <= {*found, *map("".join, pairwise(found))}
+    wanted_words = set(_split_words(wanted))
+    # A brand counts only if it is the whole name, because Ray drops some brands.
+    required_words = (wanted_words - BRANDS) or wanted_words
+    reported_words = _split_words(reported)
+    joined_neighbors = map("".join, pairwise(reported_words))
+    return required_words <= {*reported_words, *joined_neighbors}
 
 
-def _words(name: str) -> list[str]:
+def _split_words(name: str) -> list[str]:
     return re.findall(r"[a-z0-9]+", name.lower())
 
 
 @dataclass(frozen=True)
 class NodeSelector:
-    """A node must have one of ``gpu_types``, if any are given, and one of the values of each entry
-    in ``labels``.
+    """The labels that a job requires of its nodes.
 
-    All nodes of the job must
-    agree in the labels ``same``.
+    A node must have one of ``gpu_types``, if any are given, and one of the values of each entry in
+    ``labels``. All nodes of the job must agree in the labels that ``same`` names.
     """
 
     gpu_types: tuple[str, ...] = ()
@@ -51,24 +55,21 @@ class NodeSelector:
 
     @property
     def names(self) -> list[str]:
-        """The labels that matter."""
-        return list(
-            dict.fromkeys(
-                [
-                    *([GPU_TYPE] if self.gpu_types else []),
-                    *(name for name, _ in self.labels),
-                    *self.same,
-                ]
-            )
-        )
+        """The names of the labels that this selector looks at, each once."""
+        names = [GPU_TYPE] if self.gpu_types else []
+        names += [name for name, _ in self.labels]
+        names += self.same
+        return list(dict.fromkeys(names))
 
     def allows(self, name: str, value: str) -> bool:
+        """Return whether a node may have this ``value`` of a label. Empty: it lacks the label."""
         if any(name == other and value not in values for other, values in self.labels):
             return False
         if name == GPU_TYPE:  # GPUs of unknown type count as one type
             return not self.gpu_types or any(
                 matches_gpu_type(wanted, value) for wanted in self.gpu_types
             )
+        # A node must have each label in which the job's nodes must agree.
         return bool(value) or name not in self.same
 
     def allows_gpu(self, gpu_type: str) -> bool:
@@ -95,16 +96,14 @@ class NodeSelector:
 
         Even a job that may mix GPU types prefers one, because its slowest GPU sets the pace.
         """
-        return (
-            (replace(self, same=(*self.same, GPU_TYPE)), self)
-            if self.gpu_types and GPU_TYPE not in self.same
-            else (self,)
-        )
+        may_mix_types = self.gpu_types and GPU_TYPE not in self.same
+        if not may_mix_types:
+            return (self,)
+        with_one_type = replace(self, same=(*self.same, GPU_TYPE))
+        return with_one_type, self
 
     def in_words(self) -> str:
-        """Return ", GPU type H100, label pool=spot, the same rack", or as much of it as the job
-        asks for.
-        """
+        """Describe it for a message: ", GPU type H100, label pool=spot, the same rack"."""
         parts = [f"GPU type {' or '.join(self.gpu_types)}"] if self.gpu_types else []
         parts += [f"label {name}={' or '.join(sorted(values))}" for name, values in self.labels]
         parts += [f"the same {name}" for name in self.same if name != GPU_TYPE]

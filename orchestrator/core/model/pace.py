@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import astuple, dataclass, replace
+from dataclasses import astuple, dataclass
 
 from workers.contract.machines import is_concentrated
 from workers.contract.messages import RankReport
@@ -12,10 +12,10 @@ from workers.contract.timesheet import Bucket, Timesheet
 # Older steps count half as much, so that the pace follows a job that speeds up or slows down.
 HALF_LIFE_S = 3600.0
 MIN_STEPS = 5
-RESIZED = 0.01  # the weight that steps keep when the number of ranks changes
+WEIGHT_AFTER_RESIZE = 0.01  # the weight that steps keep when the number of ranks changes
 # Interruptions are spread over at least this share of the remaining time, or one early failure
 # would predict thousands.
-SAMPLE = 0.1
+MIN_SAMPLE_SHARE = 0.1
 STEPPING = (Bucket.PRODUCTIVE, Bucket.DATA_WAIT, Bucket.COMMUNICATION)
 PAUSING = (Bucket.CHECKPOINT, Bucket.BETWEEN_STEPS)
 INTERRUPTED = (Bucket.RECOVERY, Bucket.REPEATED_STEPS, Bucket.MOVING)
@@ -31,19 +31,17 @@ class ProgressTotals:
     interrupted_s: float = 0.0
 
     def plus(self, other: ProgressTotals, weight: float = 1.0) -> ProgressTotals:
-        return ProgressTotals(
-            *(
-                own + weight * added
-                for own, added in zip(astuple(self), astuple(other), strict=True)
-            )
-        )
+        """Return ``self + weight * other``, field by field."""
+        pairs = zip(astuple(self), astuple(other), strict=True)
+        return ProgressTotals(*(value + weight * added for value, added in pairs))
 
 
 @dataclass(frozen=True)
 class SnapshotLag:
-    """By how many steps the state lags that survives the loss of a rank, and of a node.
+    """How many steps a job would repeat from the snapshots in its nodes' memory.
 
-    None: the nodes' memory has no such state.
+    ``in_memory``: after the loss of a rank. ``on_peers``: after the loss of a node. None: the
+    nodes' memory has no such state.
     """
 
     in_memory: int | None
@@ -57,18 +55,23 @@ class SnapshotLag:
 
         Each one counts from its own step, because their reports differ in age.
         """
-        nodes = [rank.safe for rank in ranks if rank.safe]
-        if not nodes or len(nodes) < len({rank.node_index for rank in ranks}):
+        node_reports = [rank.safe for rank in ranks if rank.safe]
+        node_count = len({rank.node_index for rank in ranks})
+        if not node_reports or len(node_reports) < node_count:
             return None
 
-        def worst(steps: list[tuple[int, int | None]]) -> int | None:
-            lags = [max(0, finished - safe) for finished, safe in steps if safe]
-            return max(lags) if lags and all(safe != 0 for _, safe in steps) else None
+        def find_worst_lag(steps: list[tuple[int, int | None]]) -> int | None:
+            """Take a pair of finished and safe step for each node."""
+            # A safe step of 0 means that there is none. None means that the node does not matter.
+            if any(safe == 0 for _, safe in steps):
+                return None
+            lags = [max(0, finished - safe) for finished, safe in steps if safe is not None]
+            return max(lags, default=None)
 
         return cls(
-            worst([(node.finished, node.in_memory) for node in nodes]),
-            worst([(node.finished, node.on_peers) for node in nodes]),
-            is_concentrated([rank.node_name for rank in ranks if rank.safe]),
+            in_memory=find_worst_lag([(node.finished, node.in_memory) for node in node_reports]),
+            on_peers=find_worst_lag([(node.finished, node.on_peers) for node in node_reports]),
+            shares_machine=is_concentrated([rank.node_name for rank in ranks if rank.safe]),
         )
 
 
@@ -93,15 +96,11 @@ class JobPace:
 
     @property
     def steps_per_second(self) -> float | None:
-        """The speed of recent steps, without pauses and interruptions; None until enough were
-        measured.
-        """
+        """The speed of recent steps, without pauses and interruptions; None until it is known."""
         recent = self.recent
-        return (
-            recent.steps / recent.stepping_s
-            if self.total.steps >= MIN_STEPS and min(recent.steps, recent.stepping_s) > 0
-            else None
-        )
+        if self.total.steps >= MIN_STEPS and min(recent.steps, recent.stepping_s) > 0:
+            return recent.steps / recent.stepping_s
+        return None
 
     def seconds_for(self, steps: int) -> float | None:
         """Return how long more steps will take; None until enough were measured.
@@ -114,35 +113,35 @@ class JobPace:
         if total.steps < MIN_STEPS or min(total.stepping_s, recent.steps) <= 0:
             return None
         undisturbed_s = steps * (recent.stepping_s / recent.steps + total.pausing_s / total.steps)
-        return undisturbed_s * (
-            1
-            + total.interrupted_s / max(total.stepping_s + total.pausing_s, SAMPLE * undisturbed_s)
-        )
+        # Without the lower bound, one early failure would predict thousands.
+        observed_s = max(total.stepping_s + total.pausing_s, MIN_SAMPLE_SHARE * undisturbed_s)
+        return undisturbed_s * (1 + total.interrupted_s / observed_s)
 
     def after(self, attempt: int, ranks: int, sheet: Timesheet) -> JobPace:
-        """Return the pace with what is new in ``sheet``."""
-        seconds = (
-            sum(sheet.settled.get(bucket, 0.0) for bucket in buckets)
-            for buckets in (STEPPING, PAUSING, INTERRUPTED)
+        """Return the pace with what is new in ``sheet``, the running totals of one attempt."""
+
+        def sum_seconds(buckets: Sequence[Bucket]) -> float:
+            return sum(sheet.settled.get(bucket, 0.0) for bucket in buckets)
+
+        counted = ProgressTotals(
+            steps=max(0, sheet.steps - 1),  # the first step has its own bucket
+            stepping_s=sum_seconds(STEPPING),
+            pausing_s=sum_seconds(PAUSING),
+            interrupted_s=sum_seconds(INTERRUPTED) - sheet.drill_s,  # drills predict no failures
         )
-        # The first step has its own bucket.
-        counted = ProgressTotals(max(0, sheet.steps - 1), *seconds)
-        # Drills predict no failures.
-        counted = replace(counted, interrupted_s=counted.interrupted_s - sheet.drill_s)
-        new = (
-            counted.plus(self.counted, -1.0)
-            if (attempt, sheet.opened_at) == (self.attempt, self.opened_at)
-            else counted
-        )
-        if new.steps < 0 or new.stepping_s < 0:  # a new coordinator has not caught up yet
+        is_same_sheet = (attempt, sheet.opened_at) == (self.attempt, self.opened_at)
+        added = counted.plus(self.counted, weight=-1.0) if is_same_sheet else counted
+        if added.steps < 0 or added.stepping_s < 0:  # a new coordinator has not caught up yet
             return self
-        ranks = ranks if new.steps else self.ranks  # reports are incomplete during a recovery
-        weight = 0.5 ** (new.stepping_s / HALF_LIFE_S) if ranks == self.ranks else RESIZED
+        ranks = ranks if added.steps else self.ranks  # reports are incomplete during a recovery
+        decay = (
+            0.5 ** (added.stepping_s / HALF_LIFE_S) if ranks == self.ranks else WEIGHT_AFTER_RESIZE
+        )
         return JobPace(
-            self.total.plus(new),
-            new.plus(self.recent, weight),
-            counted,
-            attempt,
-            ranks,
-            sheet.opened_at,
+            total=self.total.plus(added),
+            recent=added.plus(self.recent, weight=decay),
+            counted=counted,
+            attempt=attempt,
+            ranks=ranks,
+            opened_at=sheet.opened_at,
         )

@@ -65,6 +65,7 @@ class LedgerPeriod:
         return self.start + self.seconds
 
     def following(self, shares: tuple[HardwareShare, ...]) -> LedgerPeriod:
+        """Return the next period, which is still empty and holds the hardware ``shares``."""
         return LedgerPeriod(self.number + 1, self.end, shares)
 
 
@@ -93,6 +94,7 @@ class AttemptMeter:
 
     @property
     def held_s(self) -> float:
+        """How long the attempt has held its nodes, as far as that is booked."""
         sheet = self.sheet or Timesheet()
         return (
             sum(self.lead_in.values())
@@ -116,6 +118,7 @@ class WaitTimes:
 
 
 def add_buckets(*parts: Mapping[Bucket, float]) -> BucketAmounts:
+    """Add up the amounts of each bucket. Amounts that are not positive are ignored."""
     total: BucketAmounts = {}
     for part in parts:
         for bucket, amount in part.items():
@@ -142,17 +145,25 @@ def stretch_periods(
 ) -> list[LedgerPeriod]:
     """Lengthen or shorten ``periods`` so that they reach ``end`` (Unix seconds).
 
-    ``new_steps`` are spread over the added time.
+    A new period begins at each full hour. ``new_steps`` are spread over the added time.
     """
+    # Drop the periods that begin after the end, but keep their steps.
     result = [period for period in periods if period.start <= end + TINY_S] or [periods[0]]
-    steps = new_steps + sum(period.steps for period in periods[len(result) :])
+    dropped = periods[len(result) :]
+    steps_left = new_steps + sum(period.steps for period in dropped)
     last = result.pop()
-    while (hour := ((last.start + TINY_S) // HOUR + 1) * HOUR) < end - TINY_S:
-        part = steps * (hour - last.end) / (end - last.end)
-        result.append(replace(last, seconds=hour - last.start, steps=last.steps + part))
-        last = LedgerPeriod(last.number + 1, hour, last.shares)
-        steps = steps - part
-    return [*result, replace(last, seconds=max(0.0, end - last.start), steps=last.steps + steps)]
+    while (hour_end := _next_full_hour(last.start)) < end - TINY_S:
+        added_steps = steps_left * (hour_end - last.end) / (end - last.end)
+        result.append(replace(last, seconds=hour_end - last.start, steps=last.steps + added_steps))
+        last = LedgerPeriod(last.number + 1, hour_end, last.shares)
+        steps_left = steps_left - added_steps
+    result.append(replace(last, seconds=max(0.0, end - last.start), steps=last.steps + steps_left))
+    return result
+
+
+def _next_full_hour(at: float) -> float:
+    """Return the end of the UTC hour that contains ``at``, allowing for rounding errors."""
+    return ((at + TINY_S) // HOUR + 1) * HOUR
 
 
 def fill_periods(
@@ -161,30 +172,36 @@ def fill_periods(
     settled_until: float,
     guesses: Sequence[tuple[Bucket, float]],
 ) -> list[LedgerPeriod]:
-    """Spread ``settled`` over the time up to ``settled_until``.
+    """Return the periods with their time divided into buckets.
 
-    ``guesses``: the (bucket, seconds) that follow, in order. Each period keeps the seconds that it
-    already has, as far as they are settled. New seconds are spread evenly.
+    ``settled``: the seconds by bucket for the time up to ``settled_until``. ``guesses``: the
+    (bucket, seconds) that follow, in order. Each period keeps the seconds that it already has, as
+    far as they are settled. New seconds are spread evenly.
     """
+    # A period's capacity is its length up to ``settled_until``.
     capacities = [
         overlap_s(period.start, period.end, period.start, settled_until) for period in periods
     ]
-    kept = []
+    unassigned = settled
+    kept_by_period = []
     for period, capacity_s in zip(periods, capacities, strict=True):
-        own = {
-            bucket: min(amount, settled.get(bucket, 0.0))
+        kept = {
+            bucket: min(amount, unassigned.get(bucket, 0.0))
             for bucket, amount in period.buckets.items()
         }
-        total = sum(own.values())
-        kept.append(scale_buckets(own, capacity_s / total) if total > capacity_s else own)
-        settled = subtract_buckets(settled, kept[-1])
-    new_s = sum(settled.values())
+        kept_s = sum(kept.values())
+        if kept_s > capacity_s:
+            kept = scale_buckets(kept, capacity_s / kept_s)
+        kept_by_period.append(kept)
+        unassigned = subtract_buckets(unassigned, kept)
+    # Fill the remaining capacity with the unassigned seconds, and the time after it with guesses.
+    unassigned_s = sum(unassigned.values())
     result = []
-    for period, capacity_s, own in zip(periods, capacities, kept, strict=True):
-        parts = [
-            own,
-            scale_buckets(settled, (capacity_s - sum(own.values())) / new_s) if new_s else {},
-        ]
+    for period, capacity_s, kept in zip(periods, capacities, kept_by_period, strict=True):
+        parts = [kept]
+        if unassigned_s:
+            unfilled_s = capacity_s - sum(kept.values())
+            parts.append(scale_buckets(unassigned, unfilled_s / unassigned_s))
         at = settled_until
         for bucket, seconds in guesses:
             parts.append({bucket: overlap_s(period.start, period.end, at, at + seconds)})
@@ -196,9 +213,10 @@ def fill_periods(
 def split_work(
     period: LedgerPeriod, seconds: float, shares: tuple[HardwareShare, ...]
 ) -> list[LedgerPeriod]:
-    """Return the period and the one that follows it with ``shares``.
+    """End a period early, and return it with the next one, which holds the hardware ``shares``.
 
-    That one takes over up to ``seconds`` of its work.
+    The next one takes over up to ``seconds`` of the time spent on work, with their share of the
+    steps.
     """
     work = {
         bucket: amount

@@ -33,25 +33,21 @@ class Project:
     uid: int | None = None  # None until someone other than an admin may run code in it
 
     def quota_name(self, gpu_type: str) -> str:
-        """Return the key of ``quota`` that a node's GPUs count against: the longest name that
-        matches.
+        """Return the key of ``quota`` that GPUs of this type count against.
+
+        That is the longest name that matches, or else ``ANY_TYPE``.
         """
-        return max(
-            (name for name in self.quota if name != ANY_TYPE and matches_gpu_type(name, gpu_type)),
-            key=len,
-            default=ANY_TYPE,
-        )
+        matching = [
+            name for name in self.quota if name != ANY_TYPE and matches_gpu_type(name, gpu_type)
+        ]
+        return max(matching, key=len, default=ANY_TYPE)
 
     def quota_in_words(self) -> str:
         """Return "16 GPUs", or "8 H100 GPUs and 4 other GPUs"."""
-        other = "other " if len(self.quota) > 1 else ""
-        parts = sorted(
-            (name == ANY_TYPE, other if name == ANY_TYPE else f"{name} ", count)
-            for name, count in self.quota.items()
+        quotas = sorted(
+            (f"{name} ", count) for name, count in self.quota.items() if name != ANY_TYPE
         )
-        return (
-            " and ".join(
-                f"{count} {kind}GPU{'' if count == 1 else 's'}" for _, kind, count in parts
-            )
-            or "none"
-        )
+        if ANY_TYPE in self.quota:
+            quotas.append(("other " if quotas else "", self.quota[ANY_TYPE]))
+        parts = [f"{count} {kind}GPU{'' if count == 1 else 's'}" for kind, count in quotas]
+        return " and ".join(parts) or "none"

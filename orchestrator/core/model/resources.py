@@ -28,6 +28,7 @@ def subtract_capacity(have: Capacity, used: Capacity) -> Capacity:
 
 
 def has_capacity(have: Capacity, need: Capacity) -> bool:
+    """Return whether ``have`` has enough of every resource for ``need``."""
     return all(have.get(name, 0.0) + ROUNDING >= amount for name, amount in need.items())
 
 
@@ -40,11 +41,9 @@ def describe_capacity(have: Capacity, need: Capacity) -> str:
     """Return "2 CPUs, 1 GPU and 6.2 GiB of memory", with GPUs only if ``need`` has some.
 
     Memory other than the needed amount is rounded down, so too little never looks like enough."""
-    memory = (
-        have[MEMORY]
-        if have[MEMORY] == need[MEMORY]
-        else math.floor(10 * (have[MEMORY] + ROUNDING)) / 10
-    )
+    memory = have[MEMORY]
+    if memory != need[MEMORY]:
+        memory = math.floor(10 * (memory + ROUNDING)) / 10
     gpus = f", {format_quantity(have[GPUS], 'GPU')}" if need[GPUS] else ""
     return f"{format_quantity(have[CPUS], 'CPU')}{gpus} and {memory:g} GiB of memory"
 
@@ -88,29 +87,32 @@ class NodeRequirements:
 
 def node_requirements(resources: Resources) -> NodeRequirements:
     """Return what the job needs on each node. It may mix GPU types only if it lists several."""
-    r = resources
-    return _need(
-        r.cpus_per_node,
-        r.gpus_per_node,
-        r.memory_gb,
-        r.gpu_type,
-        tuple(r.node_labels.items()),
-        r.same_label,
+    return _build_requirements(
+        resources.cpus_per_node,
+        resources.gpus_per_node,
+        resources.memory_gb,
+        resources.gpu_type,
+        tuple(resources.node_labels.items()),
+        resources.same_label,
     )
 
 
 @lru_cache(maxsize=10_000)  # equal needs are then the same object, which makes them fast keys
-def _need(
+def _build_requirements(
     cpus: float,
     gpus: int,
     memory_gb: float,
-    types: tuple[str, ...],
+    gpu_types: tuple[str, ...],
     labels: tuple[tuple[str, str], ...],
-    same: str | None,
+    same_label: str | None,
 ) -> NodeRequirements:
-    one_type = gpus and len({name.lower() for name in types}) < 2
-    agreed = dict.fromkeys(filter(None, (GPU_TYPE if one_type else None, same)))
-    selector = NodeSelector(
-        types, tuple((name, frozenset({value})) for name, value in labels), tuple(agreed)
-    )
+    """Do the work of ``node_requirements``, with hashable arguments for the cache."""
+    must_agree_in = []
+    lists_several_types = len({name.lower() for name in gpu_types}) > 1
+    if gpus and not lists_several_types:
+        must_agree_in.append(GPU_TYPE)
+    if same_label and same_label not in must_agree_in:
+        must_agree_in.append(same_label)
+    required_labels = tuple((name, frozenset({value})) for name, value in labels)
+    selector = NodeSelector(gpu_types, required_labels, same=tuple(must_agree_in))
     return NodeRequirements(tuple(make_capacity(cpus, gpus, memory_gb).items()), selector)

@@ -31,10 +31,20 @@ MOST_MIN_RUNS = 12.0  # so that the owner of a quota never waits longer than an 
 class QueueKey(NamedTuple):
     """A job's place in its project; lower comes first."""
 
-    against_priority: int
-    level: int
+    against_priority: int  # the negated priority
+    level: int  # see ``SchedulerConfig.level``
     created_at: float
     id: str
+
+    @property
+    def across_projects(self) -> tuple[int, float, str]:
+        """The key without the priority, which counts only inside a project."""
+        return self[1:]
+
+    @property
+    def submission_order(self) -> tuple[float, str]:
+        """The key without priority and level, so the oldest job comes first."""
+        return self[2:]
 
 
 @dataclass(frozen=True)
@@ -56,21 +66,25 @@ class SchedulerConfig:
         return self.projects.get(name) or Project(name)
 
     def min_run_for(self, switch_s: float) -> float:
-        """Return the seconds that a job trains before it can be preempted."""
+        """Return the seconds that a job trains before it can be preempted.
+
+        ``switch_s``: how long it takes to save and to restore. A dearer switch earns a longer run.
+        """
         return self.min_run_s * min(MOST_MIN_RUNS, max(1.0, switch_s / CHEAP_SWITCH_S))
 
     def level(self, run_s: float, waited_s: float) -> int:
-        """Return the level of a job that has run and waited for these seconds in all."""
+        """Return the queue level of a job that has run and waited for these seconds in all.
+
+        Lower levels go first. Running raises the level, and a long wait lowers it again.
+        """
         if self.order == "fifo":
             return 0
+        if waited_s >= self.max_wait_s:  # overdue
+            return 0
         level = 1 + bisect_right(LEVELS_S, run_s)
-        return (
-            0
-            if waited_s >= self.max_wait_s
-            else min(level, LATE_LEVEL)
-            if waited_s >= self.max_wait_s / 2
-            else level
-        )
+        if waited_s >= self.max_wait_s / 2:
+            return min(level, LATE_LEVEL)
+        return level
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -105,10 +119,10 @@ class PlacementRequest(SchedulerWorkload):
     avoided: frozenset[str] = frozenset()  # nodes to choose last
     preferred: frozenset[str] = frozenset()  # nodes to choose first
     machines: tuple[str, ...] = ()  # the name of each node that it keeps
-    longest_run_s: float = math.inf  # it then ends for certain
+    longest_run_s: float = math.inf  # its time limit: by then it has certainly ended
     claim: CapacityClaim | None = None
     replaces: bool = False  # it needs them in place of lost or draining nodes
-    only_spares: bool = False  # no job makes room for those
+    only_spares: bool = False  # it only wants spares, and no job makes room for those
 
     @cached_property
     def shape(self) -> tuple[object, ...]:
@@ -131,6 +145,7 @@ class PlacementRequest(SchedulerWorkload):
 
 @lru_cache(maxsize=10_000)  # equal shapes are then one object, which is fast to compare
 def _intern(*shape: object) -> tuple[object, ...]:
+    """Return the arguments as a tuple. Through the cache, equal ones give the same object."""
     return shape
 
 
@@ -147,9 +162,9 @@ class RunningJob(SchedulerWorkload):
     stays: bool = False  # it cannot make room at the moment, for example because it is recovering
     refused: bool = False  # it has tried to make room, and failed
     protected_until: float = 0.0  # the end of its minimum run
-    switch_s: float = 0.0  # to save and to restore
+    switch_s: float = 0.0  # how long it takes to save and to restore
     moves: bool = False  # it can change its nodes without losing a step
-    fewest: int | None = None  # nodes that it can shrink to
+    fewest: int | None = None  # how many nodes it can shrink to; None: it cannot shrink
     ends_at: float = math.inf
 
     @cached_property
@@ -158,9 +173,10 @@ class RunningJob(SchedulerWorkload):
 
     @cached_property
     def training(self) -> tuple[str, ...]:
-        return (
-            tuple(node for node in self.nodes if node not in self.idle) if self.idle else self.nodes
-        )
+        """The ids of its nodes, without the spares."""
+        if not self.idle:
+            return self.nodes
+        return tuple(node for node in self.nodes if node not in self.idle)
 
     @cached_property
     def lendable(self) -> float:
@@ -170,11 +186,9 @@ class RunningJob(SchedulerWorkload):
     @property
     def surplus(self) -> int:
         """How many nodes it can give up by shrinking."""
-        return (
-            max(0, len(self.training) - self.fewest)
-            if self.moves and self.fewest is not None
-            else 0
-        )
+        if not self.moves or self.fewest is None:
+            return 0
+        return max(0, len(self.training) - self.fewest)
 
     @cached_property
     def cost(self) -> float:

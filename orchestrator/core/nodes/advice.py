@@ -63,31 +63,34 @@ def raised_alarms(alarms: ClusterAlarms, head: NodeRecord | None) -> list[tuple[
 
     ``head``: the record of Ray's head.
     """
-    known = (
-        (NodeReason.BREAKER_TRIPPED, BREAKER_TRIPPED, alarms.breaker_since),
-        (NodeReason.NO_NODE_LEFT, NO_NODE_LEFT, alarms.no_node_since),
-        *(
-            (HEAD_UNHEALTHY, message, since)
-            for message, since in (_head_problems(head) if head else ())
-        ),
-    )
-    return [(reason, message, since) for reason, message, since in known if since is not None]
+    raised: list[tuple[str, str, float]] = []
+    if alarms.breaker_since is not None:
+        raised.append((NodeReason.BREAKER_TRIPPED, BREAKER_TRIPPED, alarms.breaker_since))
+    if alarms.no_node_since is not None:
+        raised.append((NodeReason.NO_NODE_LEFT, NO_NODE_LEFT, alarms.no_node_since))
+    if head:
+        raised += [(HEAD_UNHEALTHY, message, since) for message, since in _head_problems(head)]
+    return raised
 
 
 def _head_problems(head: NodeRecord) -> Iterator[tuple[str, float]]:
-    """A head without jobs is in no list of nodes, but all jobs depend on it."""
+    """Yield the message and the start of each problem of Ray's head that deserves an alarm.
+
+    A head without jobs is in no list of nodes, but all jobs depend on it.
+    """
     if head.seen.outdated:
         yield HEAD_OUTDATED, head.seen_since
-    worst = next((one for one in head.conditions if one.action is not HealthAction.RECORD), None)
-    if head.seen.is_server and worst is not None:
+    problems = _list_problems(head)
+    if head.seen.is_server and problems:
+        worst = problems[0]
         clear = f"Then run {format_node_command('clear', head.name)}" if worst.latched else ""
-        yield (
-            (
-                f"The cluster's head at {head.seen.address} has a problem: "
-                f"{_text(worst.message, worst.remedy, clear)}"
-            ),
-            worst.since,
-        )
+        details = _join_sentences(worst.message, worst.remedy, clear)
+        yield f"The cluster's head at {head.seen.address} has a problem: {details}", worst.since
+
+
+def _list_problems(record: NodeRecord) -> list[Condition]:
+    """Return the node's conditions that deserve at least a warning, the worst first."""
+    return [one for one in record.conditions if one.action is not HealthAction.RECORD]
 
 
 def format_node_command(verb: str, name: str) -> str:
@@ -95,134 +98,139 @@ def format_node_command(verb: str, name: str) -> str:
 
 
 def explain_node(record: NodeRecord, busy: bool, alarms: ClusterAlarms, now: float) -> NodeAdvice:
-    """Explain a node. ``busy``: jobs hold it."""
-    problems = [c for c in record.conditions if c.action is not HealthAction.RECORD]
+    """Return a node's status, with its cause and what to do. ``busy``: jobs hold the node."""
+    problems = _list_problems(record)
     if not record.reachable:
         return _explain_lost_node(record, problems)
     if record.is_shutting_down:
-        status = NodeStatus.DRAINING if busy else NodeStatus.DRAINED
         return NodeAdvice(
-            status,
-            now,
-            _text("It is shutting down", *_reasons(record)),
-            _text("It stops once its jobs have saved or moved"),
+            status=NodeStatus.DRAINING if busy else NodeStatus.DRAINED,
+            since=now,
+            why=_join_sentences("It is shutting down", *_list_cordon_reasons(record)),
+            next_step=_join_sentences("It stops once its jobs have saved or moved"),
         )
     if record.cordon is not None:
-        status = (
-            NodeStatus.CORDONED
-            if record.wish is Wish.CORDONED
-            else NodeStatus.DRAINING
-            if busy
-            else NodeStatus.DRAINED
-        )
-        why = _text(
-            *_reasons(record), *(c.message for c in problems[:1] if record.automatic is None)
-        )
-        following, remedy = _explain_return(record, busy, now)
-        if record.seen.head:
-            remedy = _text(
-                "Keep it running: it is Ray's head, and all jobs restart if it stops", remedy or ""
-            )
-        jobs = _BY_DEADLINE if record.deadline else _JOBS[record.wish]
-        return NodeAdvice(
-            status,
-            record.cordon.at,
-            why,
-            _text(jobs if busy else "It gets no jobs", following),
-            remedy,
-        )
+        return _explain_cordoned_node(record, record.cordon.at, problems, busy, now)
     if record.lacks_storage:
-        return _without_storage(record)
-    checking = (
-        "A check is running" if record.pending_check and not record.pending_check.routine else ""
-    )
+        return _explain_missing_storage(record)
+    check = record.pending_check
+    checking = "A check is running" if check and not check.routine else ""
     if not problems:
-        partly = "Some of its checks cannot work, so it may have faults that KeepStep does not see"
-        why = _text(partly) if record.unavailable_checks and record.seen.gpus else None
+        why = None
+        if record.unavailable_checks and record.seen.gpus:
+            why = (
+                "Some of its checks cannot work, so it may have faults that KeepStep does not see."
+            )
         return NodeAdvice(
-            NodeStatus.HEALTHY,
-            max(record.seen_since, record.uncordoned_at or 0.0),
-            why,
-            _text(checking),
+            status=NodeStatus.HEALTHY,
+            since=max(record.seen_since, record.uncordoned_at or 0.0),
+            why=why,
+            next_step=_join_sentences(checking),
         )
     worst = problems[0]
-    remedy = _text(
-        worst.remedy,
-        f"Then run {format_node_command('clear', record.name)}"
-        if worst.latched or worst in record.found
-        else "",
-    )
+    clear = ""
+    if worst.latched or worst in record.found:  # it may outlast the repair
+        clear = f"Then run {format_node_command('clear', record.name)}"
     return NodeAdvice(
-        NodeStatus.WARNING,
-        worst.since,
-        _text(worst.message),
-        _text(_explain_no_cordon(record, worst, alarms), checking),
-        remedy,
+        status=NodeStatus.WARNING,
+        since=worst.since,
+        why=_join_sentences(worst.message),
+        next_step=_join_sentences(_explain_no_cordon(record, worst, alarms), checking),
+        remedy=_join_sentences(worst.remedy, clear),
     )
 
 
-_BY_DEADLINE = (
+def _explain_cordoned_node(
+    record: NodeRecord, since: float, problems: list[Condition], busy: bool, now: float
+) -> NodeAdvice:
+    """Explain a reachable node that is cordoned or drained. ``busy``: jobs hold it."""
+    if record.wish is Wish.CORDONED:
+        status = NodeStatus.CORDONED
+    elif busy:
+        status = NodeStatus.DRAINING
+    else:
+        status = NodeStatus.DRAINED
+    reasons = _list_cordon_reasons(record)
+    if problems and record.automatic is None:  # an automatic cordon names its fault already
+        reasons.append(problems[0].message)
+    how_it_returns, remedy = _explain_return(record, busy, now)
+    if record.seen.head:
+        remedy = _join_sentences(
+            "Keep it running: it is Ray's head, and all jobs restart if it stops", remedy or ""
+        )
+    outlook = _JOB_OUTLOOK_WITH_DEADLINE if record.deadline else _JOB_OUTLOOK_BY_WISH[record.wish]
+    next_step = _join_sentences(outlook if busy else "It gets no jobs", how_it_returns)
+    return NodeAdvice(status, since, _join_sentences(*reasons), next_step, remedy)
+
+
+_JOB_OUTLOOK_WITH_DEADLINE = (
     "Its jobs move to other nodes. Those that cannot do so before its deadline save, "
     "and return to the queue"
 )
-_JOBS = {
+_JOB_OUTLOOK_BY_WISH = {
     Wish.CORDONED: "Its jobs keep running, and it gets no new ones",
     Wish.DRAINING: "Its jobs move as soon as other nodes are free, and run here until then",
 }
 
 
-def _without_storage(record: NodeRecord) -> NodeAdvice:
-    lack = next(c for c in record.found if c.type == ServerCondition.STORAGE_NOT_SHARED)
-    following = (
+def _explain_missing_storage(record: NodeRecord) -> NodeAdvice:
+    condition = next(c for c in record.found if c.type == ServerCondition.STORAGE_NOT_SHARED)
+    next_step = (
         "It gets no new jobs, and returns by itself once it shares the storage"
         if record.is_worker
         else ""
     )
-    head = "It is Ray's head, so all jobs need the storage there" if record.seen.head else ""
+    head_remark = "It is Ray's head, so all jobs need the storage there" if record.seen.head else ""
     return NodeAdvice(
-        NodeStatus.WARNING, lack.since, lack.message, _text(following, head), lack.remedy
+        NodeStatus.WARNING,
+        condition.since,
+        condition.message,
+        _join_sentences(next_step, head_remark),
+        condition.remedy,
     )
 
 
 def _explain_lost_node(record: NodeRecord, problems: list[Condition]) -> NodeAdvice:
-    following = (
+    """Explain a node that has left the cluster, by a failure or by a shutdown."""
+    next_step = (
         "It stays cordoned when it rejoins"
         if record.cordon
         else "It takes jobs again when it rejoins"
     )
-    forget = format_node_command("uncordon --force" if record.cordon else "clear", record.name)
-    remedy = _text(
-        *(c.remedy for c in problems if c.type == ServerCondition.UNREACHABLE),
-        f"If it is gone for good, run {forget}",
+    forget_command = format_node_command(
+        "uncordon --force" if record.cordon else "clear", record.name
+    )
+    remedy = _join_sentences(
+        *(problem.remedy for problem in problems if problem.type == ServerCondition.UNREACHABLE),
+        f"If it is gone for good, run {forget_command}",
     )
     if record.is_shut_down:
         return NodeAdvice(
             NodeStatus.DRAINED,
             record.seen_since,
-            _text("It was shut down", *_reasons(record)),
-            _text(following),
+            _join_sentences("It was shut down", *_list_cordon_reasons(record)),
+            _join_sentences(next_step),
             remedy,
         )
     return NodeAdvice(
         NodeStatus.LOST,
         record.seen_since,
-        _text("It left the cluster", *_reasons(record)),
-        _text(following),
+        _join_sentences("It left the cluster", *_list_cordon_reasons(record)),
+        _join_sentences(next_step),
         remedy,
     )
 
 
-def _reasons(record: NodeRecord) -> list[str]:
+def _list_cordon_reasons(record: NodeRecord) -> list[str]:
     """Return why the node is cordoned, by the cloud, by KeepStep and by a person."""
     reasons = [] if record.notice is None else [record.notice.reason]
     if record.automatic is not None:
         faults = record.faults
-        clearing = "This fault is being cleared: " if record.pending_clear else ""
-        reasons.append(
-            clearing + faults[0].message
-            if faults
-            else f"It has not passed a check since this fault: {record.automatic.reason}"
-        )
+        if faults:
+            clearing = "This fault is being cleared: " if record.pending_clear else ""
+            reasons.append(clearing + faults[0].message)
+        else:
+            reasons.append(f"It has not passed a check since this fault: {record.automatic.reason}")
     if record.manual is not None:
         reasons.append(
             f"{'Drained' if record.manual.wish is Wish.DRAINING else 'Cordoned'} by "
@@ -232,57 +240,49 @@ def _reasons(record: NodeRecord) -> list[str]:
 
 
 def _explain_return(record: NodeRecord, busy: bool, now: float) -> tuple[str, str | None]:
-    """Return how a cordoned node returns, and what the operator must do for that."""
+    """Return two texts: how a cordoned node returns, and what the operator must do for that."""
     name = record.name
     faults = record.faults
-    uncordon = (
-        f"To put it back in service, run {format_node_command('uncordon', name)}"
-        if record.manual
-        else ""
-    )
-    returns = "" if record.manual else ", and takes it back if it passes"
+    # A passed check lifts only KeepStep's cordon, not a person's.
+    if record.manual:
+        uncordon = f"To put it back in service, run {format_node_command('uncordon', name)}"
+        if_passed = ""
+    else:
+        uncordon = ""
+        if_passed = ", and takes it back if it passes"
     if record.automatic is None:
-        return "A check is running" if record.pending_check else "", _text(uncordon)
+        next_step = "A check is running" if record.pending_check else ""
+        return next_step, _join_sentences(uncordon)
     if record.needs_repair and not record.pending_clear:
-        latched = any(fault.latched for fault in faults)
-        clear = (
-            f"If the fault is still listed afterwards, run {format_node_command('clear', name)}"
-            if latched
-            else ""
-        )
-        return f"After the repair, KeepStep checks it under load{returns}", _text(
-            faults[0].remedy, clear, uncordon
-        )
-    if record.pending_clear or (
-        record.pending_check and record.pending_check.level is CheckLevel.LOAD
-    ):
-        return (
-            f"KeepStep checks it under load {'when it has no jobs' if busy else 'now'}{returns}",
-            _text(uncordon),
-        )
-    due = return_check_at(record)
+        clear = ""
+        if any(fault.latched for fault in faults):
+            command = format_node_command("clear", name)
+            clear = f"If the fault is still listed afterwards, run {command}"
+        next_step = f"After the repair, KeepStep checks it under load{if_passed}"
+        return next_step, _join_sentences(faults[0].remedy, clear, uncordon)
+    has_load_check = record.pending_check and record.pending_check.level is CheckLevel.LOAD
+    if record.pending_clear or has_load_check:
+        when = "when it has no jobs" if busy else "now"
+        return f"KeepStep checks it under load {when}{if_passed}", _join_sentences(uncordon)
+    due_at = return_check_at(record)
     check = format_node_command("check", name)
     if count_returns(record, record.automatic.at) >= MAX_RETURNS:
-        following = (
+        next_step = (
             f"It fell sick again after {MAX_RETURNS} returns within a week, "
             "so it stays out for a day, unless a job needs it"
         )
-        return following, _text(f"Have it serviced, then run {check}", uncordon)
-    when = (
-        "when it has no jobs"
-        if busy
-        else f"in {math.ceil((due - now) / 60)} min"
-        if due > now
-        else "as soon as its monitor is ready"
-    )
-    sooner = (
-        f"To move its jobs now, run {format_node_command('drain', name)}"
-        if busy
-        else f"To check it now, run {check}"
-    )
-    return f"KeepStep checks it under load {when}{returns}", _text(
-        *(fault.remedy for fault in faults[:1]), sooner, uncordon
-    )
+        return next_step, _join_sentences(f"Have it serviced, then run {check}", uncordon)
+    shortcut = f"To check it now, run {check}"
+    if busy:
+        when = "when it has no jobs"
+        shortcut = f"To move its jobs now, run {format_node_command('drain', name)}"
+    elif due_at > now:
+        when = f"in {math.ceil((due_at - now) / 60)} min"
+    else:
+        when = "as soon as its monitor is ready"
+    repair = faults[0].remedy if faults else ""
+    next_step = f"KeepStep checks it under load {when}{if_passed}"
+    return next_step, _join_sentences(repair, shortcut, uncordon)
 
 
 def _explain_no_cordon(record: NodeRecord, worst: Condition, alarms: ClusterAlarms) -> str:
@@ -301,5 +301,6 @@ def _explain_no_cordon(record: NodeRecord, worst: Condition, alarms: ClusterAlar
     return "It keeps taking jobs"
 
 
-def _text(*sentences: str) -> str | None:
+def _join_sentences(*sentences: str) -> str | None:
+    """Join the sentences that are not empty, adding missing periods. None if there are none."""
     return " ".join(s if s.endswith((".", "!", "?")) else f"{s}." for s in sentences if s) or None

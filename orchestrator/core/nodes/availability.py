@@ -37,52 +37,52 @@ def apply_cordons(
     monitored: bool = False,
     proofs: Mapping[str, StorageProof] | None = None,
 ) -> ClusterView:
-    """Return ``world`` with the wishes and checks in ``records``.
+    """Return ``world`` with the cordons, checks and faults that the nodes' ``records`` have.
 
-    ``monitored``: new nodes will get a check. ``proofs``: by id.
+    ``monitored``: new nodes will get a check. ``proofs``: of the shared storage, by node id.
     """
     if world.nodes is None:
         return world
+    # A renamed machine keeps its cordons, even before its new record is saved.
     renamed = {
         name: inherit_record(name, former)
         for name, former in find_former_records(records, world.nodes).items()
-    }  # if that is not saved yet
-    known = [(node, records.get(node.name) or renamed.get(node.name)) for node in world.nodes]
-    nodes = tuple(
-        replace(node, wish=record.wish, deadline=record.deadline)
-        if record and record.cordon
-        else node
-        for node, record in known
-    )
-    in_check = frozenset(
-        node.id
-        for node, r in known
-        if r and (is_blocking_jobs(r, now) or (monitored and awaits_first_check(r, now)))
-    )
-    in_check |= {node.id for node, r in known if r and proofs and awaits_proof(r, node.id, proofs)}
-    without_storage = frozenset(node.id for node, r in known if r and r.lacks_storage)
-    nodes = tuple(
-        replace(n, wish=Wish.CORDONED)
-        if n.id in without_storage and n.wish is Wish.SCHEDULABLE
-        else n
-        for n in nodes
-    )
-    sick = {
-        node.id: r.automatic.reason
-        for node, r in known
-        if r and r.automatic and r.automatic.wish is Wish.DRAINING
     }
+    nodes = []
+    in_check = set()
+    without_storage = set()
+    sick = {}
+    for node in world.nodes:
+        record = records.get(node.name) or renamed.get(node.name)
+        if record is None:
+            nodes.append(node)
+            continue
+        if (
+            is_blocking_jobs(record, now)
+            or (monitored and awaits_first_check(record, now))
+            or (proofs and awaits_proof(record, node.id, proofs))
+        ):
+            in_check.add(node.id)
+        if record.automatic and record.automatic.wish is Wish.DRAINING:
+            sick[node.id] = record.automatic.reason
+        if record.cordon:
+            node = replace(node, wish=record.wish, deadline=record.deadline)
+        if record.lacks_storage:
+            without_storage.add(node.id)
+            if node.wish is Wish.SCHEDULABLE:
+                node = replace(node, wish=Wish.CORDONED)
+        nodes.append(node)
     barred: dict[str, set[str]] = {}
     for record in records.values():
         for project in barred_projects(record, now):
             barred.setdefault(project, set()).update(worker.id for worker in record.workers)
     return replace(
         world,
-        nodes=_close_for_shutdowns(nodes),
-        in_check=in_check,
+        nodes=_close_for_shutdowns(tuple(nodes)),
+        in_check=frozenset(in_check),
         sick=sick,
         barred=barred,
-        without_storage=without_storage,
+        without_storage=frozenset(without_storage),
     )
 
 
@@ -101,8 +101,10 @@ def _close_for_shutdowns(nodes: tuple[Node, ...]) -> tuple[Node, ...]:
 
 
 def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job]) -> set[str]:
-    """Return the names of flapping or automatically cordoned nodes without which a job lacks nodes,
-    or has none to fall back on.
+    """Return the names of the flapping or automatically cordoned nodes that some job needs.
+
+    A job needs them if it would otherwise lack nodes, or have none to fall back on, and if it can
+    run with them.
     """
     usable = [
         record
@@ -119,32 +121,35 @@ def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job]) -> s
     if not doubtful:
         return needed
     wanted = (job.spec.resources for job in jobs if job.desired is DesiredJobState.RUN)
-    for need, fewest, most in {
-        (node_requirements(one), one.min_nodes or one.nodes, one.nodes) for one in wanted
-    }:
+    demands = {(node_requirements(one), one.min_nodes or one.nodes, one.nodes) for one in wanted}
+    for need, min_nodes, full_size in demands:
         fitting = [
-            name for name, workers in doubtful.items() for node in workers if _suits(node, need)
+            name
+            for name, workers in doubtful.items()
+            for node in workers
+            if _is_suitable(node, need)
         ]
         if needed.issuperset(fitting):
             continue
-        others = (
+        healthy = (
             node
             for record in usable
             if record.name not in doubtful
             for node in record.workers
-            if _suits(node, need)
+            if _is_suitable(node, need)
         )
         # Counting all would take most of a pass.
-        healthy_count = len(list(islice(others, most + 1)))
-        if healthy_count <= most and fewest <= healthy_count + len(fitting):
+        healthy_count = len(list(islice(healthy, full_size + 1)))
+        has_fallback = healthy_count > full_size
+        if not has_fallback and min_nodes <= healthy_count + len(fitting):
             needed.update(fitting)
     return needed
 
 
-def _suits(node: Node, need: NodeRequirements) -> bool:
-    return has_capacity(
-        make_capacity(node.cpus, node.gpus, node.memory_gb), need.capacity
-    ) and need.selector.accepts(node.labels)
+def _is_suitable(node: Node, need: NodeRequirements) -> bool:
+    """Return whether a node has the right labels, and is large enough when idle."""
+    total = make_capacity(node.cpus, node.gpus, node.memory_gb)
+    return has_capacity(total, need.capacity) and need.selector.accepts(node.labels)
 
 
 def name_closed_nodes(
@@ -152,45 +157,26 @@ def name_closed_nodes(
     requests: Iterable[PlacementRequest],
     world: ClusterView,
 ) -> dict[str, JobPlacement | WaitExplanation]:
-    """Return the scheduler's ``answers``, where each reason to wait begins with the closed nodes
-    that suit the job.
-    """
+    """Begin each waiting job's message with the nodes that would suit it, but take no jobs."""
     closed = [
-        n
-        for n in world.nodes or ()
-        if n.state is NodeState.READY and (n.wish is not Wish.SCHEDULABLE or n.id in world.in_check)
+        node
+        for node in world.nodes or ()
+        if node.state is NodeState.READY
+        and (node.wish is not Wish.SCHEDULABLE or node.id in world.in_check)
     ]
     if not closed and not world.barred:
         return answers
     head_stops = any(node.head and node.shuts_down for node in closed)
 
     @cache  # many jobs have the same needs
-    def preface(need: NodeRequirements) -> str:
+    def describe_closed(need: NodeRequirements) -> str:
         if head_stops:
             return "the cluster's head is shutting down; "
-        stopping = _describe_nodes(
-            [n for n in closed if n.shuts_down and _suits(n, need)], "shutting down"
-        )
-        fitting = [n for n in closed if not n.shuts_down and _suits(n, need)]
-        unshared = _describe_nodes(
-            [n for n in fitting if n.id in world.without_storage], NOT_SHARED
-        )
-        fitting = [n for n in fitting if n.id not in world.without_storage]
-        cordoned = _describe_nodes(
-            [n for n in fitting if n.wish is not Wish.SCHEDULABLE],
-            "cordoned, see `keepstep node list`",
-        )
-        return (
-            stopping
-            + unshared
-            + cordoned
-            + _describe_nodes(
-                [n for n in fitting if n.wish is Wish.SCHEDULABLE], "in a health check"
-            )
-        )
+        suitable = [node for node in closed if _is_suitable(node, need)]
+        return _describe_closed_nodes(suitable, world.without_storage)
 
     @cache
-    def name_barred(project: str) -> str:
+    def describe_barred(project: str) -> str:
         barred = [
             node
             for node in world.nodes or ()
@@ -201,26 +187,47 @@ def name_closed_nodes(
         )
 
     explained = dict(answers)
-    alike: dict[tuple[int, int], WaitExplanation] = {}  # a long queue shares few answers
+    shared_answers: dict[tuple[int, int], WaitExplanation] = {}  # a long queue has only a few
     for request in requests:
         answer = answers.get(request.id)
         if isinstance(answer, WaitExplanation):
             key = (id(answer), id(request.shape))
-            if key not in alike:
-                alike[key] = answer._replace(
-                    message=preface(request.need) + name_barred(request.project) + answer.message
-                )
-            explained[request.id] = alike[key]
+            if key not in shared_answers:
+                preface = describe_closed(request.need) + describe_barred(request.project)
+                shared_answers[key] = answer._replace(message=preface + answer.message)
+            explained[request.id] = shared_answers[key]
     return explained
 
 
+def _describe_closed_nodes(nodes: Sequence[Node], without_storage: Collection[str]) -> str:
+    """Say why each of these nodes takes no jobs, with one clause per reason."""
+    stopping = []
+    unshared = []
+    cordoned = []
+    in_check = []
+    for node in nodes:
+        if node.shuts_down:
+            stopping.append(node)
+        elif node.id in without_storage:
+            unshared.append(node)
+        elif node.wish is not Wish.SCHEDULABLE:
+            cordoned.append(node)
+        else:
+            in_check.append(node)
+    return (
+        _describe_nodes(stopping, "shutting down")
+        + _describe_nodes(unshared, NOT_SHARED)
+        + _describe_nodes(cordoned, "cordoned, see `keepstep node list`")
+        + _describe_nodes(in_check, "in a health check")
+    )
+
+
 def _describe_nodes(nodes: Sequence[Node], state: str) -> str:
+    """Return a clause that says that these nodes are in ``state``; empty if there are none."""
+    if not nodes:
+        return ""
     machines = list(dict.fromkeys(node.name for node in nodes))
     names = format_names(machines)
-    return (
-        ""
-        if not nodes
-        else f"node {names} is {state}; "
-        if len(machines) == 1
-        else f"nodes {names} are {state}; "
-    )
+    if len(machines) == 1:
+        return f"node {names} is {state}; "
+    return f"nodes {names} are {state}; "

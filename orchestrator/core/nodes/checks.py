@@ -40,9 +40,9 @@ PROBATION_S = 600.0
 MAX_RETURNS = 5
 RETURNS_WINDOW_S = 7 * DAY
 # Checks that fail on healthy nodes too, when something that all nodes use is down.
-SHARED = frozenset({"storage"})
+SHARED_SERVICE_CHECKS = frozenset({"storage"})
 # Checks that a job on the node can cause to fail.
-DISTURBED = frozenset({"launch", "disk", "shared_memory", "gpu", "network"})
+JOB_SENSITIVE_CHECKS = frozenset({"launch", "disk", "shared_memory", "gpu", "network"})
 
 
 def request_due_check(
@@ -52,10 +52,10 @@ def request_due_check(
     busy: bool,
     is_needed: bool,
 ) -> None:
-    """Ask for a check if one is due: before the node returns, after a failure, or before its next
-    job.
+    """Ask for a check if one is due: before the node returns, after a failure, or before a job.
 
-    ``busy``: jobs hold the node.
+    ``report``: from the node's monitor, if it has answered. ``busy``: jobs hold the node.
+    ``is_needed``: see ``availability.find_needed_nodes``.
     """
     record = change.record
     now = change.now
@@ -68,19 +68,17 @@ def request_due_check(
         and record.pending_check
         and record.pending_check.level is CheckLevel.LOAD
     ):
-        # Replacements wait for no check, and new jobs must not wait for their end.
+        # A job has taken the node as a replacement, which waits for no check. Drop the check, or
+        # new jobs would wait until that job ends.
         change.set(pending_check=None)
     if not record.is_worker or record.pending_check or record.pending_clear or record.needs_repair:
         return
-    gpus = record.seen.gpus > 0
-    last = record.last_check
+    has_gpus = record.seen.gpus > 0
+    last_check = record.last_check
     if record.automatic is not None:
-        if (
-            now >= return_check_at(record, is_needed)
-            and not busy
-            and report is not None
-            and report.settled
-        ):
+        # KeepStep has cordoned it, and it must pass a check under load to return.
+        is_monitor_ready = report is not None and report.settled
+        if now >= return_check_at(record, is_needed) and not busy and is_monitor_ready:
             change.set(
                 pending_check=PendingCheck(CheckLevel.LOAD, now, network=True, jobs_wait=True)
             )
@@ -88,45 +86,49 @@ def request_due_check(
         change.set(pending_check=PendingCheck(CheckLevel.QUICK, now, jobs_wait=True))
     elif report is None or record.manual is not None or record.lacks_storage:
         return
-    elif new_strikes and (last is None or now - last.at >= RETRY_S):
-        change.set(pending_check=PendingCheck(CheckLevel.QUICK, now, network=gpus, jobs_wait=gpus))
-    elif not busy and _suspect_is_due(record, now):
+    elif new_strikes and (last_check is None or now - last_check.at >= RETRY_S):
+        change.set(
+            pending_check=PendingCheck(CheckLevel.QUICK, now, network=has_gpus, jobs_wait=has_gpus)
+        )
+    elif not busy and _is_suspect_check_due(record, now):
         change.set(pending_check=PendingCheck(CheckLevel.LOAD, now, network=True, jobs_wait=True))
-    elif _routine_is_due(record, busy, now):
+    elif _is_routine_check_due(record, busy, now):
         change.set(
             pending_check=PendingCheck(
-                CheckLevel.QUICK, now, jobs_wait=gpus and not busy, routine=True
+                CheckLevel.QUICK, now, jobs_wait=has_gpus and not busy, routine=True
             )
         )
 
 
-def _routine_is_due(record: NodeRecord, busy: bool, now: float) -> bool:
-    """A busy node only repeats a check that had no result.
+def _is_routine_check_due(record: NodeRecord, busy: bool, now: float) -> bool:
+    """Return whether the node's last check is too old, or from before its restart.
 
-    Otherwise that warning would stay until its job ends.
+    A busy node only repeats a check that had no result. Otherwise that warning would stay until
+    its job ends.
     """
     if busy and not any(
         condition.type == ServerCondition.CHECK_INCOMPLETE for condition in record.found
     ):
         return False
-    last = record.last_check
-    return (
-        last is None
-        or last.node_id != record.seen.id
-        or now - last.at >= (_retry_s(record) or FRESH_S)
-    )
+    last_check = record.last_check
+    if last_check is None or last_check.node_id != record.seen.id:
+        return True
+    interval_s = _retry_pause_s(record) or FRESH_S
+    return now - last_check.at >= interval_s
 
 
-def _suspect_is_due(record: NodeRecord, now: float) -> bool:
+def _is_suspect_check_due(record: NodeRecord, now: float) -> bool:
     """Return whether to check a suspect node that still takes jobs under load.
 
     The pause keeps forged strikes from blocking it.
     """
     if record.suspicion is None:
         return False
-    last = record.last_check
-    tried_at = last.at if last is not None and last.level is CheckLevel.LOAD else 0.0
-    return now >= max(record.suspicion.since + PROBATION_S, tried_at + FRESH_S)
+    last_check = record.last_check
+    load_checked_at = (
+        last_check.at if last_check is not None and last_check.level is CheckLevel.LOAD else 0.0
+    )
+    return now >= max(record.suspicion.since + PROBATION_S, load_checked_at + FRESH_S)
 
 
 def return_check_at(record: NodeRecord, is_needed: bool = False) -> float:
@@ -135,41 +137,45 @@ def return_check_at(record: NodeRecord, is_needed: bool = False) -> float:
     ``is_needed``: see ``availability.find_needed_nodes``.
     """
     assert record.automatic is not None
-    returns = count_returns(record, record.automatic.at)
-    suspected = any(
+    recent_returns = count_returns(record, record.automatic.at)
+    is_suspected = any(
         c.type in (ServerCondition.SUSPECT, ServerCondition.FLAPPING) for c in record.found
     )
-    wait_s = (PROBATION_S if suspected else RETRY_S if returns else 0.0) * 2.0**returns
+    if is_suspected:
+        wait_s = PROBATION_S
+    elif recent_returns:
+        wait_s = RETRY_S
+    else:
+        wait_s = 0.0
+    wait_s *= 2.0**recent_returns
     if is_needed:
         wait_s = min(wait_s, PROBATION_S)
-    elif returns >= MAX_RETURNS:
+    elif recent_returns >= MAX_RETURNS:
         wait_s = DAY
-    return max(
-        record.automatic.at + wait_s,
-        record.last_check.at + _retry_s(record) if record.last_check else 0.0,
-    )
+    retry_at = record.last_check.at + _retry_pause_s(record) if record.last_check else 0.0
+    return max(record.automatic.at + wait_s, retry_at)
 
 
 def count_returns(record: NodeRecord, until: float) -> int:
-    return sum(until - at < RETURNS_WINDOW_S for at in record.returns)
+    """Return how often KeepStep took the node back in the week before ``until``."""
+    return len([at for at in record.returns if until - at < RETURNS_WINDOW_S])
 
 
-def _retry_s(record: NodeRecord) -> float:
-    return (
-        min(FRESH_S, RETRY_S * 2.0 ** min(record.checks_since_pass - 1, 10))
-        if record.checks_since_pass
-        else 0.0
-    )
+def _retry_pause_s(record: NodeRecord) -> float:
+    """Return the pause after a check that did not pass, which doubles each time; else 0."""
+    if not record.checks_since_pass:
+        return 0.0
+    doublings = min(record.checks_since_pass - 1, 10)
+    return min(FRESH_S, RETRY_S * 2.0**doublings)
 
 
 def is_blocking_jobs(record: NodeRecord, now: float) -> bool:
     """Return whether new jobs wait for the node's check."""
     check = record.pending_check
-    return (
-        check is not None
-        and check.jobs_wait
-        and (check.level is CheckLevel.LOAD or abs(now - check.at) < JOBS_WAIT_S)
-    )
+    if check is None or not check.jobs_wait:
+        return False
+    # They wait for the end of a check under load, but only briefly for a quick one.
+    return check.level is CheckLevel.LOAD or abs(now - check.at) < JOBS_WAIT_S
 
 
 def awaits_first_check(record: NodeRecord, now: float) -> bool:
@@ -184,43 +190,39 @@ def awaits_first_check(record: NodeRecord, now: float) -> bool:
 def finish_check(change: NodeChange, results: tuple[CheckResult, ...], busy: bool) -> None:
     """Apply the results of the pending check. ``busy``: jobs hold the node."""
     before = change.record
-    now = change.now
-    asked = change.record.pending_check
-    assert asked is not None
-    check = FinishedCheck(asked.level, now, before.seen.id, results)
+    request = change.record.pending_check
+    assert request is not None
+    is_under_load = request.level is CheckLevel.LOAD
+    check = FinishedCheck(request.level, change.now, before.seen.id, results)
     launches_fail = any(strike.cause in LAUNCH_CAUSES for strike in before.strikes)
+    # On a node that KeepStep has cordoned, only a pass under load ends an earlier failure.
+    may_clear_failures = is_under_load or before.automatic is None
     for result in results:
         if result.status is CheckStatus.FAILED:
-            _fail(change, result, proven=_proves_fault(result, before, launches_fail, busy))
-        elif result.status is CheckStatus.PASSED and (
-            asked.level is CheckLevel.LOAD or before.automatic is None
-        ):
+            is_proven = _proves_fault(result, before, launches_fail, busy)
+            _record_failure(change, result, proven=is_proven)
+        elif result.status is CheckStatus.PASSED and may_clear_failures:
             change.set_condition(ServerCondition.CHECK_FAILED, None, result.name)
     # A check that once failed must pass. It is not enough that it was skipped.
     still_failed = any(fault.type == ServerCondition.CHECK_FAILED for fault in change.record.faults)
-    passed = check.status is CheckStatus.PASSED and not (
-        still_failed and asked.level is CheckLevel.LOAD
-    )
+    passed = check.status is CheckStatus.PASSED and not (still_failed and is_under_load)
     change.set(
         pending_check=None,
         last_check=check,
         checks_since_pass=0 if passed else before.checks_since_pass + 1,
     )
-    if not (passed and asked.routine and not before.checks_since_pass):
-        change.log(NodeReason.CHECK_ENDED, _summary(check))
-    change.set_condition(
-        ServerCondition.CHECK_INCOMPLETE,
-        _incomplete_condition(check) if before.checks_since_pass else None,
-    )
-    own = replace(
-        check,
-        results=tuple(
-            result for result in results if not _depends_on_others(result, launches_fail)
-        ),
-    )
+    is_routine_pass = passed and request.routine and not before.checks_since_pass
+    if not is_routine_pass:
+        change.log(NodeReason.CHECK_ENDED, _summarize_check(check))
+    # A missing result gets a warning only if the check before did not pass either.
+    incomplete = _incomplete_condition(check) if before.checks_since_pass else None
+    change.set_condition(ServerCondition.CHECK_INCOMPLETE, incomplete)
+    # Only results that depend on the node alone decide whether it returns.
+    own_results = tuple(one for one in results if not _depends_on_others(one, launches_fail))
+    has_node_passed = replace(check, results=own_results).status is CheckStatus.PASSED
     if (
-        own.status is CheckStatus.PASSED
-        and asked.level is CheckLevel.LOAD
+        has_node_passed
+        and is_under_load
         and before.reachable
         and not (still_failed or before.needs_repair)
     ):
@@ -228,12 +230,16 @@ def finish_check(change: NodeChange, results: tuple[CheckResult, ...], busy: boo
 
 
 def _proves_fault(failed: CheckResult, record: NodeRecord, launches_fail: bool, busy: bool) -> bool:
-    if failed.name in SHARED:  # the node may lack the mount
+    """Return whether a failed check is the node's own fault, not that of a service or a job.
+
+    ``launches_fail``: the node has strikes for jobs that could not start. ``busy``: jobs hold it.
+    """
+    if failed.name in SHARED_SERVICE_CHECKS:  # the node may lack the mount
         return launches_fail and record.suspicion is not None
-    return launches_fail or not busy or failed.name not in DISTURBED
+    return launches_fail or not busy or failed.name not in JOB_SENSITIVE_CHECKS
 
 
-def _fail(change: NodeChange, result: CheckResult, proven: bool) -> None:
+def _record_failure(change: NodeChange, result: CheckResult, proven: bool) -> None:
     """Record a failed check.
 
     Unless it is ``proven`` to be the node's fault, now or earlier, this only warns.
@@ -252,30 +258,28 @@ def _fail(change: NodeChange, result: CheckResult, proven: bool) -> None:
 
 
 def _incomplete_condition(check: FinishedCheck) -> Condition | None:
-    result = next(
-        (result for result in check.results if result.status is CheckStatus.UNKNOWN), None
-    )
-    if result is None:
-        return None
-    message = f"Its {result.name} check has no result: {result.message}"
-    remedy = "Look for a driver or a file system that hangs."
-    return ServerCondition.CHECK_INCOMPLETE.condition(
-        HealthAction.WARN, "NoResult", message, remedy, check.at
-    )
+    """Return a warning about the first part of a check that had no result; None if all had one."""
+    for result in check.results:
+        if result.status is CheckStatus.UNKNOWN:
+            message = f"Its {result.name} check has no result: {result.message}"
+            remedy = "Look for a driver or a file system that hangs."
+            return ServerCondition.CHECK_INCOMPLETE.condition(
+                HealthAction.WARN, "NoResult", message, remedy, check.at
+            )
+    return None
 
 
 def _depends_on_others(result: CheckResult, launches_fail: bool) -> bool:
-    """Return whether the result must not keep a node out.
+    """Return whether a result depends on other machines, and so must not keep this node out.
 
     Storage does count if jobs cannot start: the node may lack the mount.
     """
-    return (result.name in SHARED and not launches_fail) or (result.name, result.status) == (
-        "network",
-        CheckStatus.UNKNOWN,
-    )
+    if result.name in SHARED_SERVICE_CHECKS and not launches_fail:
+        return True
+    return result.name == "network" and result.status == CheckStatus.UNKNOWN
 
 
-def _summary(check: FinishedCheck) -> str:
+def _summarize_check(check: FinishedCheck) -> str:
     if check.status is CheckStatus.PASSED:
         return f"the {check.level} check passed"
     details = "; ".join(
@@ -290,6 +294,7 @@ def _summary(check: FinishedCheck) -> str:
 
 
 def _take_back(change: NodeChange) -> None:
+    """After a passed check under load, drop strikes and losses, and lift KeepStep's cordon."""
     record = change.record
     change.set(strikes=(), losses=())
     if record.automatic is not None:

@@ -20,25 +20,27 @@ BUILT_IN = "local-1"
 def find_former_records(
     records: Mapping[str, NodeRecord], nodes: Sequence[Node]
 ) -> dict[str, tuple[NodeRecord, ...]]:
-    """Return the earlier records for each name that has none yet, cordoned ones first."""
+    """Return the records that each node without a record had under other names, by its new name.
+
+    Cordoned records come first. No record is given to two nodes.
+    """
     living = [node for node in nodes if node.state is NodeState.READY]
-    taken = {node.name for node in living if not node.is_server}
-    heads = {node.address for node in living if node.head} - {LOOPBACK}
+    taken_names = {node.name for node in living if not node.is_server}
+    head_addresses = {node.address for node in living if node.head} - {LOOPBACK}
     former: dict[str, list[NodeRecord]] = {}
     for node in living:
         if node.is_server or node.name in records:
             continue
-        as_built_in = (
-            _find_beside_head(records)
-            if node.name == BUILT_IN
-            else [BUILT_IN]
-            if node.address in heads
-            else []
-        )
-        for name in (node.address, *as_built_in):
-            if name in records and name not in taken:
+        possible_names = [node.address]  # as in release 0.2
+        # The node on the head's machine changes its name when the cluster opens or closes.
+        if node.name == BUILT_IN:
+            possible_names += _find_beside_head(records)
+        elif node.address in head_addresses:
+            possible_names.append(BUILT_IN)
+        for name in possible_names:
+            if name in records and name not in taken_names:
                 former.setdefault(node.name, []).append(records[name])
-                taken.add(name)
+                taken_names.add(name)
     return {
         name: tuple(sorted(found, key=lambda record: record.cordon is None))
         for name, found in former.items()
@@ -46,8 +48,9 @@ def find_former_records(
 
 
 def _find_beside_head(records: Mapping[str, NodeRecord]) -> list[str]:
-    """Return the name of the node that last ran on the head's machine, if the cluster was open
-    then.
+    """Return a list with the name of the node that last ran on the head's machine.
+
+    It is empty if there was none, or if other machines could not join the cluster then.
     """
     head = records.get(HEAD)
     if head is None or head.seen.address == LOOPBACK:
@@ -57,27 +60,22 @@ def _find_beside_head(records: Mapping[str, NodeRecord]) -> list[str]:
         for record in records.values()
         if not record.seen.is_server and record.seen.address == head.seen.address
     ]
-    return (
-        [max(beside, key=lambda record: (record.reachable, record.seen_since)).name]
-        if beside
-        else []
-    )
+    if not beside:
+        return []
+    newest = max(beside, key=lambda record: (record.reachable, record.seen_since))
+    return [newest.name]
 
 
 def update_names(names: tuple[str, ...], nodes: Sequence[Node]) -> tuple[str, ...]:
     """Replace local-1 with the name that it has got since the cluster opened."""
     if BUILT_IN not in names or any(node.name == BUILT_IN for node in nodes):
         return names
-    heads = {node.address for node in nodes if node.head} - {LOOPBACK}
-    present = next(
-        (
-            node.name
-            for node in nodes
-            if node.address in heads and not node.is_server and node.name not in names
-        ),
-        BUILT_IN,
-    )
-    return tuple(present if name == BUILT_IN else name for name in names)
+    head_addresses = {node.address for node in nodes if node.head} - {LOOPBACK}
+    # The built-in node is the worker on the head's machine.
+    for node in nodes:
+        if node.address in head_addresses and not node.is_server and node.name not in names:
+            return tuple(node.name if name == BUILT_IN else name for name in names)
+    return names
 
 
 def inherit_record(name: str, former: Sequence[NodeRecord]) -> NodeRecord:

@@ -26,7 +26,8 @@ def name_of_host(host: str) -> str | None:
     # The kernel's default is "(none)".
     if host.partition(".")[0].lower() in ("localhost", "(none)"):
         return None
-    return _avoid_head(re.sub(r"[^A-Za-z0-9._-]+", "-", host).strip("._-")[:MAX_LENGTH]) or None
+    name = re.sub(r"[^A-Za-z0-9._-]+", "-", host).strip("._-")
+    return _avoid_head(name[:MAX_LENGTH]) or None
 
 
 def name_of_raylet(raw: Mapping[str, Any]) -> str:
@@ -41,4 +42,5 @@ def name_of_raylet(raw: Mapping[str, Any]) -> str:
 
 
 def _avoid_head(name: str) -> str:
+    """Return the name, or a variant of it if it is the one that is reserved for Ray's head."""
     return f"{HEAD}-node" if name == HEAD else name

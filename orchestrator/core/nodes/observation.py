@@ -25,52 +25,61 @@ from workers.contract.names import short_id
 
 OLD_IDS = 3  # kept per node, because an incident may arrive after its node has restarted
 OVERLAP_S = 90.0  # with its default settings, Ray may list a dead node as alive for over a minute
-# After its deadline; until then, a new monitor may just not have seen the notice yet.
+# A notice counts as withdrawn only this long after its deadline. Until then, a new monitor may just
+# not have seen it yet.
 WITHDRAWN_S = 60.0
 FORGET_S = DAY  # a lost node without a cordon is listed this long
-AWAY = (ServerCondition.UNREACHABLE, ServerCondition.SHUT_DOWN)
+ABSENCE_CONDITIONS = (ServerCondition.UNREACHABLE, ServerCondition.SHUT_DOWN)
 
 
 def observe_nodes(
     records: Mapping[str, NodeRecord], nodes: Sequence[Node], now: float
 ) -> dict[str, NodeChange]:
-    """Begin a change for each known or new machine, and for the head, with what Ray lists under its
-    name.
+    """Begin a change for each known or new machine and for the head, and return them by name.
+
+    Each change has taken in what Ray lists under that name.
     """
     former = find_former_records(records, nodes)
     replaced = {record.name for found in former.values() for record in found}
-    known = {name: record for name, record in records.items() if name not in replaced}
-    known |= {name: inherit_record(name, found) for name, found in former.items()}
+    current_records = {name: record for name, record in records.items() if name not in replaced}
+    current_records |= {name: inherit_record(name, found) for name, found in former.items()}
     listed: dict[str, list[Node]] = {}
     for node in nodes:
-        if _is_recorded(node, known.get(node.name)):
+        if _needs_record(node, current_records.get(node.name)):
             listed.setdefault(node.name, []).append(node)
     # If all ids are new, Ray itself has restarted, so we blame no node.
     same_cluster = any(
-        name in known and node.id in known[name].ids
+        name in current_records and node.id in current_records[name].ids
         for name, found in listed.items()
         for node in found
     )
     changes = {}
-    for name in sorted(known.keys() | listed.keys()):
-        change = changes[name] = NodeChange(
-            known.get(name) or NodeRecord(name, listed[name][0], now), now
-        )
+    for name in sorted(current_records.keys() | listed.keys()):
+        record = current_records.get(name) or NodeRecord(name, seen=listed[name][0], seen_since=now)
+        change = NodeChange(record, now)
+        changes[name] = change
         change.former = former.get(name, ())
-        _see(change, listed.get(name, ()), same_cluster)
+        _apply_ray_listing(change, listed.get(name, ()), same_cluster)
     return changes
 
 
-def _is_recorded(node: Node, record: NodeRecord | None) -> bool:
-    """Ray lists no resources for a dead node, so only its record shows that it was a worker."""
+def _needs_record(node: Node, record: NodeRecord | None) -> bool:
+    """Return whether an entry of Ray's list belongs in a record: it is a worker, or the head.
+
+    Ray lists no resources for a dead node, so only its record shows that it was a worker.
+    """
     if not node.is_server or node.name == HEAD:
         return True
     return node.state is NodeState.UNREACHABLE and record is not None and node.id in record.ids
 
 
-def _see(change: NodeChange, listed: Sequence[Node], same_cluster: bool) -> None:
+def _apply_ray_listing(change: NodeChange, listed: Sequence[Node], same_cluster: bool) -> None:
+    """Update a machine's record from the workers that Ray has ``listed`` under its name.
+
+    ``same_cluster``: False if Ray itself has restarted, so that no loss is the machine's fault.
+    """
     old = change.record
-    # True for most nodes in most passes.
+    # Nothing has changed for most nodes in most passes.
     if len(listed) == 1 and listed[0] == old.seen and old.seen.id in old.ids:
         return
     living = {
@@ -78,43 +87,57 @@ def _see(change: NodeChange, listed: Sequence[Node], same_cluster: bool) -> None
         for node in listed
         if node.state is NodeState.READY
     }
-    before = _learn_shutdowns(change, listed) if old.ids and old.reachable else ()
+    is_known = bool(old.ids)
+    old_workers = _mark_shutdowns(change, listed) if is_known and old.reachable else ()
     new_ids = [node.id for node in listed if node.id not in old.ids]
     if new_ids:
-        ids = sorted((*old.ids, *new_ids), key=living.__contains__)
-        change.set(ids=tuple(ids[-len(listed) - OLD_IDS :]))
-    if any(worker.id in living for worker in before):
-        _follow_workers(change, before, living)
+        # Living ids go last, so that only dead ones are dropped.
+        ids = sorted((*old.ids, *new_ids), key=lambda node_id: node_id in living)
+        kept_count = len(listed) + OLD_IDS
+        change.set(ids=tuple(ids[-kept_count:]))
+    if any(worker.id in living for worker in old_workers):
+        _follow_workers(change, old_workers, living)
         return
+    # No earlier worker is left, so the whole machine has joined, restarted or left.
     _set_workers(change, list(living.values()))
     change.set(notice=None)  # that machine is gone, and the next one of its name is welcome
-    if old.ids and not living and not before:  # it is still lost
+    if is_known and not living and not old_workers:  # it is still lost
         return
-    change.set(seen_since=change.now, found=tuple(one for one in old.found if one.type not in AWAY))
+    conditions = tuple(one for one in old.found if one.type not in ABSENCE_CONDITIONS)
+    change.set(seen_since=change.now, found=conditions)
     if change.record.seen.is_server:
         return
-    on_purpose = bool(before) and all(worker.shuts_down for worker in before)
-    if before and same_cluster and not on_purpose:
+    was_shut_down = bool(old_workers) and all(worker.shuts_down for worker in old_workers)
+    if old_workers and same_cluster and not was_shut_down:
         change.set(losses=(*old.losses, change.now))
         change.log(NodeReason.LOST, "it restarted" if living else "it left the cluster")
     if living:
         change.log(NodeReason.JOINED, f"it joined the cluster from {change.record.seen.address}")
-    elif on_purpose:
-        stopped = ServerCondition.SHUT_DOWN.condition(
-            HealthAction.RECORD, "Sigterm", "It was shut down.", "Start it again.", change.now
-        )
-        change.set_condition(ServerCondition.SHUT_DOWN, replace(stopped, severity=Severity.INFO))
+    elif was_shut_down:
+        _set_shut_down(change)
     else:
-        last = max(listed, key=lambda node: node.id == old.seen.id, default=None)
-        why = "; ".join(last.conditions) if last else "Ray no longer lists it"
-        remedy = "Check its power and network, and start its `keepstep join`, service or pod again."
-        lost = ServerCondition.UNREACHABLE.condition(
-            HealthAction.WARN, "NodeLost", "It left the cluster.", remedy, change.now, why
-        )
-        change.set_condition(ServerCondition.UNREACHABLE, lost)
+        # Prefer the entry of the worker that was last seen.
+        entry = max(listed, key=lambda node: node.id == old.seen.id, default=None)
+        evidence = "; ".join(entry.conditions) if entry else "Ray no longer lists it"
+        _set_unreachable(change, evidence)
 
 
-def _learn_shutdowns(change: NodeChange, listed: Sequence[Node]) -> Sequence[Node]:
+def _set_shut_down(change: NodeChange) -> None:
+    stopped = ServerCondition.SHUT_DOWN.condition(
+        HealthAction.RECORD, "Sigterm", "It was shut down.", "Start it again.", change.now
+    )
+    change.set_condition(ServerCondition.SHUT_DOWN, replace(stopped, severity=Severity.INFO))
+
+
+def _set_unreachable(change: NodeChange, evidence: str) -> None:
+    remedy = "Check its power and network, and start its `keepstep join`, service or pod again."
+    lost = ServerCondition.UNREACHABLE.condition(
+        HealthAction.WARN, "NodeLost", "It left the cluster.", remedy, change.now, evidence
+    )
+    change.set_condition(ServerCondition.UNREACHABLE, lost)
+
+
+def _mark_shutdowns(change: NodeChange, listed: Sequence[Node]) -> Sequence[Node]:
     """Return the record's workers, with a mark on those that have got SIGTERM since.
 
     They may be gone, and even replaced, by now.
@@ -135,6 +158,7 @@ def _learn_shutdowns(change: NodeChange, listed: Sequence[Node]) -> Sequence[Nod
 
 
 def _set_workers(change: NodeChange, workers: Sequence[Node]) -> None:
+    """Store the machine's living ``workers``, oldest first. With none, mark it as unreachable."""
     if not workers:
         change.set(
             seen=replace(
@@ -147,40 +171,42 @@ def _set_workers(change: NodeChange, workers: Sequence[Node]) -> None:
             )
         )
     else:
-        change.set(
-            seen=replace(workers[-1], siblings=tuple(workers[:-1]))
-            if len(workers) > 1
-            else workers[0]
-        )
+        *older, newest = workers
+        change.set(seen=replace(newest, siblings=tuple(older)) if older else newest)
 
 
-def _follow_workers(change: NodeChange, before: Sequence[Node], living: Mapping[str, Node]) -> None:
+def _follow_workers(
+    change: NodeChange, old_workers: Sequence[Node], living: Mapping[str, Node]
+) -> None:
     """Note which workers have joined or left a machine that has stayed in the cluster."""
-    known = {worker.id for worker in before}
+    old_ids = {worker.id for worker in old_workers}
     workers = {
-        old.id: _keep_overlap(old, living[old.id], change.now) for old in before if old.id in living
+        old.id: _keep_overlap(old, living[old.id], change.now)
+        for old in old_workers
+        if old.id in living
     }
     workers |= {
-        node.id: _add_worker(change, node) for node in living.values() if node.id not in known
+        node.id: _add_worker(change, node) for node in living.values() if node.id not in old_ids
     }
     successors = set()
-    for gone in (worker for worker in before if worker.id not in living and not worker.shuts_down):
-        successor = next(
-            (
-                node
-                for node in workers.values()
-                if (node.overlaps_since or 0.0) > (gone.overlaps_since or 0.0)
-            ),
-            None,
-        )
-        if successor is None:
-            _miss_worker(change, gone)
+    for lost_worker in old_workers:
+        if lost_worker.id in living or lost_worker.shuts_down:
+            continue
+        # Ray notices a death late, so a worker that has just joined may be its replacement.
+        newer = [
+            node
+            for node in workers.values()
+            if (node.overlaps_since or 0.0) > (lost_worker.overlaps_since or 0.0)
+        ]
+        if not newer:
+            _report_lost_worker(change, lost_worker)
         else:
+            successor = newer[0]
             workers[successor.id] = replace(successor, overlaps_since=None)
             successors.add(successor.id)
             change.log(
                 NodeReason.LOST,
-                f"its worker at {gone.address} left the cluster, "
+                f"its worker at {lost_worker.address} left the cluster, "
                 f"and a newer one runs at {successor.address}",
             )
     if successors == workers.keys():  # the machine was back before Ray noticed its loss
@@ -189,11 +215,17 @@ def _follow_workers(change: NodeChange, before: Sequence[Node], living: Mapping[
 
 
 def _keep_overlap(old: Node, node: Node, now: float) -> Node:
+    """Return Ray's new entry of a worker, with the ``overlaps_since`` of its old one if recent."""
     is_recent = old.overlaps_since is not None and now - old.overlaps_since < OVERLAP_S
     return replace(node, overlaps_since=old.overlaps_since) if is_recent else node
 
 
 def _add_worker(change: NodeChange, node: Node) -> Node:
+    """Log a new worker of a machine, and return it as it is to be stored.
+
+    It takes the place of a worker that is known to be lost. If there is none, it is marked as
+    overlapping, because Ray may still list its dead predecessor as alive.
+    """
     change.set(seen_since=change.now)
     change.log(NodeReason.JOINED, f"a worker joined the cluster from {node.address}")
     missing = next(
@@ -205,7 +237,7 @@ def _add_worker(change: NodeChange, node: Node) -> Node:
     return node
 
 
-def _miss_worker(change: NodeChange, gone: Node) -> None:
+def _report_lost_worker(change: NodeChange, gone: Node) -> None:
     message = f"Its worker at {gone.address} left the cluster."
     remedy = "Start that worker again, unless you removed it on purpose."
     lost = ServerCondition.UNREACHABLE.condition(
@@ -224,31 +256,29 @@ def apply_health_report(change: NodeChange, report: HealthReport) -> None:
             change.log(NodeReason.CONDITION_BEGAN, f"{condition.type}: {condition.message}")
     for key in sorted(old.keys() - new.keys()):
         change.log(NodeReason.CONDITION_ENDED, " of ".join(filter(None, key)))
-    ignored = tuple(
-        key
-        for key in change.record.ignored
-        if key in new or key in {(c.type, c.subject) for c in change.record.found}
-    )
+    # A person's overruling of a condition ends with that condition.
+    active_keys = new.keys() | {(c.type, c.subject) for c in change.record.found}
+    ignored = tuple(key for key in change.record.ignored if key in active_keys)
     change.set(reported=report.conditions, monitor_memory=report.memory, ignored=ignored)
     if report.settled:
         change.set(unavailable_checks=report.unavailable_checks)
-    _learn_notice(change, report)
+    _apply_cloud_notice(change, report)
 
 
-def _learn_notice(change: NodeChange, report: HealthReport) -> None:
+def _apply_cloud_notice(change: NodeChange, report: HealthReport) -> None:
     """Drain a machine that the cloud takes away.
 
     It has no fault, so the circuit breaker neither counts nor stops this.
     """
-    known = change.record.notice
-    if report.notice is not None and known is None and change.record.reachable:
+    saved_notice = change.record.notice
+    if report.notice is not None and saved_notice is None and change.record.reachable:
         change.set(
             notice=NodeCordon(
                 Wish.DRAINING,
-                CLOUD,
-                report.notice.text,
-                change.now,
-                report.at + report.notice.left_s,
+                owner=CLOUD,
+                reason=report.notice.text,
+                at=change.now,
+                deadline=report.at + report.notice.left_s,
             )
         )
         change.log(
@@ -256,18 +286,18 @@ def _learn_notice(change: NodeChange, report: HealthReport) -> None:
         )
     elif (
         report.notice is None
-        and known is not None
-        and change.now > (known.deadline or 0.0) + WITHDRAWN_S
+        and saved_notice is not None
+        and change.now > (saved_notice.deadline or 0.0) + WITHDRAWN_S
     ):
         change.set(notice=None)
         change.log(NodeReason.UNCORDONED, "the cloud has withdrawn its notice")
 
 
 def is_forgotten(record: NodeRecord, now: float) -> bool:
-    """Return whether a lost node is no longer worth listing: a person cleared it, or it has been
-    gone for a day.
+    """Return whether a lost node is no longer worth listing.
 
-    A cordon keeps it.
+    That is when a person has cleared its conditions, or it has been gone for a day. A cordon keeps
+    it.
     """
     return (
         not record.reachable

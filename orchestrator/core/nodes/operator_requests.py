@@ -27,12 +27,8 @@ def cordon_node(change: NodeChange, reason: str, wish: Wish, deadline: float | N
     ``NodeCordon``.
     """
     old = change.record.manual
-    if old is None or (old.wish, old.owner, old.reason, old.deadline) != (
-        wish,
-        change.actor,
-        reason,
-        deadline,
-    ):
+    requested = (wish, change.actor, reason, deadline)
+    if old is None or (old.wish, old.owner, old.reason, old.deadline) != requested:
         change.set(manual=NodeCordon(wish, change.actor, reason, change.now, deadline))
         change.log(
             EVENT_OF[wish],
@@ -47,20 +43,20 @@ def uncordon_node(change: NodeChange, reason: str, force: bool) -> None:
     nothing to lift.
     """
     record = change.record
-    proven = [
+    proven_faults = [
         fault
         for fault in record.faults
         if fault.type not in (ServerCondition.SUSPECT, ServerCondition.FLAPPING)
     ]
     if record.cordon is None:
         return
-    if record.cordons == [record.notice]:
+    if record.cordons == [record.notice]:  # only the cloud's is left, and that cannot be lifted
         raise RefusedError(
             "node_unhealthy",
             f"node {record.name} goes away: {record.cordon.reason}. "
             "It takes jobs again if it comes back",
         )
-    if proven and not force and record.automatic is not None:
+    if proven_faults and not force and record.automatic is not None:
         if record.manual is None:
             remedy = (
                 f"Repair it and run {format_node_command('clear', record.name)}. "
@@ -68,23 +64,25 @@ def uncordon_node(change: NodeChange, reason: str, force: bool) -> None:
             )
             raise RefusedError(
                 "node_unhealthy",
-                f"node {record.name} still has a fault: {proven[0].message.rstrip('.')}. {remedy}",
+                f"node {record.name} still has a fault: "
+                f"{proven_faults[0].message.rstrip('.')}. {remedy}",
             )
         change.set(manual=None)
         change.log(NodeReason.UNCORDONED, f"{reason} (KeepStep's own cordon stays)")
         return
     if force:
-        change.set(ignored=(*record.ignored, *((fault.type, fault.subject) for fault in proven)))
-    _forgive(change)
+        change.set(
+            ignored=(*record.ignored, *((fault.type, fault.subject) for fault in proven_faults))
+        )
+    _clear_suspicion(change)
     change.set(manual=None, automatic=None, uncordoned_at=change.now, pending_check=None)
     change.log(NodeReason.UNCORDONED, reason)
 
 
 def request_check(change: NodeChange, reason: str, busy: bool) -> None:
-    """Ask for a check: under load if the node is cordoned and no job holds it (``busy``), else a
-    quick one.
+    """Ask for a check: under load if the node is cordoned and not ``busy``, else a quick one.
 
-    Raises RefusedError.
+    A pending check under load stays. Raises RefusedError if the node is lost, or is not a worker.
     """
     record = change.record
     if not record.is_worker:
@@ -96,21 +94,21 @@ def request_check(change: NodeChange, reason: str, busy: bool) -> None:
         raise RefusedError(
             "node_not_checkable", f"node {record.name} cannot be checked, because {why}"
         )
-    load = record.cordon is not None and not busy
+    under_load = record.cordon is not None and not busy
     if record.pending_check is None or record.pending_check.level is CheckLevel.QUICK:
         change.set(
             pending_check=PendingCheck(
-                CheckLevel.LOAD if load else CheckLevel.QUICK,
+                CheckLevel.LOAD if under_load else CheckLevel.QUICK,
                 change.now,
                 network=True,
-                jobs_wait=load,
+                jobs_wait=under_load,
             )
         )
     change.log(NodeReason.CHECK_REQUESTED, reason)
 
 
 def request_clear(change: NodeChange, reason: str, condition: str | None) -> None:
-    """End the conditions of one type, or all.
+    """End the node's conditions of the type ``condition``, or all if that is None.
 
     Cordons stay, and KeepStep checks the node before it lifts its own. Raises RefusedError.
     """
@@ -123,11 +121,10 @@ def request_clear(change: NodeChange, reason: str, condition: str | None) -> Non
             f"node {record.name} has no condition of the type {condition!r}; {has}",
             "condition",
         )
+    # The monitor must end the conditions that it has reported. The server ends its own below.
     if record.reachable and any(condition in (None, c.type) for c in record.reported):
-        if record.pending_clear is not None and condition not in (
-            None,
-            record.pending_clear.condition,
-        ):
+        pending = record.pending_clear
+        if pending is not None and condition not in (None, pending.condition):
             raise RefusedError(
                 "clear_pending",
                 f"node {record.name} is still clearing other conditions; "
@@ -135,7 +132,7 @@ def request_clear(change: NodeChange, reason: str, condition: str | None) -> Non
             )
         change.set(pending_clear=PendingClear(condition, change.now))
     if condition in (None, ServerCondition.SUSPECT, ServerCondition.FLAPPING):
-        _forgive(change)
+        _clear_suspicion(change)
     change.set(
         found=tuple(c for c in change.record.found if condition not in (None, c.type)),
         checks_since_pass=0,
@@ -144,7 +141,7 @@ def request_clear(change: NodeChange, reason: str, condition: str | None) -> Non
     change.log(NodeReason.CLEARED, f"{condition or 'all conditions'}: {reason}")
 
 
-def _forgive(change: NodeChange) -> None:
+def _clear_suspicion(change: NodeChange) -> None:
     change.set(strikes=(), losses=())
     change.set_condition(ServerCondition.SUSPECT, None)
     change.set_condition(ServerCondition.FLAPPING, None)

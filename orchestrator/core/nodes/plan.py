@@ -14,6 +14,7 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from orchestrator.core.model.entities import Job, Node, NodeState, Wish
+from orchestrator.core.model.node_history import MoveResult
 from orchestrator.core.nodes import checks, suspects
 from orchestrator.core.nodes.advice import BREAKER_TRIPPED, NO_NODE_LEFT
 from orchestrator.core.nodes.availability import find_needed_nodes
@@ -80,91 +81,108 @@ class NodePlan:
 
 
 def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
-    """Return what to save.
+    """Take in the news about all nodes, decide about cordons and checks, and return what to save.
 
     The work to do afterwards is in the records: their pending checks and clears.
     """
     changes = observe_nodes(world.records, world.nodes, now)
-    names = {node_id: name for name, change in changes.items() for node_id in change.record.ids}
-    blamed: dict[str | None, list[tuple[int, Incident]]] = {}
-    for number, incident in world.incidents:
-        blamed.setdefault(names.get(incident.blamed_node or ""), []).append((number, incident))
-    strikes = {}
-    busy = {names.get(node_id) for node_id in world.busy}
-    moves = [
-        (job, result)
-        for job in world.jobs
-        for result in job.turn.node_history.results
-        if result.has_helped
-    ]
-    for job, result in sorted(moves, key=lambda move: move[1].at):
-        left = names.get(result.node_id)
-        if left:
-            suspects.add_move_strike(changes[left], job, result, left in busy)
+    name_by_id = {
+        node_id: name for name, change in changes.items() for node_id in change.record.ids
+    }
+    busy_names = {name_by_id.get(node_id) for node_id in world.busy}
+    incidents_by_name: dict[str | None, list[tuple[int, Incident]]] = {}
+    for incident_id, incident in world.incidents:
+        blamed_name = name_by_id.get(incident.blamed_node or "")
+        incidents_by_name.setdefault(blamed_name, []).append((incident_id, incident))
+    for job, result in _list_helpful_moves(world.jobs):
+        blamed_name = name_by_id.get(result.node_id)
+        if blamed_name:
+            suspects.add_move_strike(changes[blamed_name], job, result, blamed_name in busy_names)
+    new_strikes = {}
     for name, change in changes.items():
         if name in world.reports:
             apply_health_report(change, world.reports[name])
         if name in world.cleared:
             change.set(pending_clear=None)
         if name in world.checked:
-            checks.finish_check(change, world.checked[name], name in busy)
+            checks.finish_check(change, world.checked[name], name in busy_names)
         apply_proofs(change, world.proofs)
-        strikes[name] = suspects.add_strikes(
-            change, blamed.get(name, ()), world.bundles, world.submitters
+        new_strikes[name] = suspects.add_strikes(
+            change, incidents_by_name.get(name, ()), world.bundles, world.submitters
         )
     needed = find_needed_nodes([change.record for change in changes.values()], world.jobs)
-    tripped = _cordon_all(changes.values(), world.alarms, needed, now)
+    is_breaker_tripped = _cordon_all(changes.values(), world.alarms, needed, now)
     for name, change in changes.items():
         checks.request_due_check(
-            change, world.reports.get(name), strikes[name], name in busy, name in needed
+            change, world.reports.get(name), new_strikes[name], name in busy_names, name in needed
         )
-    listed = {
-        node.name for node in world.nodes if not (node.is_server and node.state is NodeState.READY)
-    }
-    forget = [
-        c.record
-        for name, c in changes.items()
-        if name not in listed and not c.changed and is_forgotten(c.record, now)
+    forget = _find_records_to_forget(changes, world.nodes, now)
+    records = [change.record for change in changes.values()]
+    alarms, events = _update_alarms(records, world.alarms, is_breaker_tripped, now)
+    changed = [change for change in changes.values() if change.changed]
+    return NodePlan(changed, forget, alarms, events)
+
+
+def _list_helpful_moves(jobs: Sequence[Job]) -> list[tuple[Job, MoveResult]]:
+    """Return the trial moves after which a job was well, each with that job, oldest first."""
+    moves = [
+        (job, result)
+        for job in jobs
+        for result in job.turn.node_history.results
+        if result.has_helped
     ]
-    alarms, events = _alarms(
-        [change.record for change in changes.values()], world.alarms, tripped, now
-    )
-    return NodePlan(
-        [change for change in changes.values() if change.changed], forget, alarms, events
-    )
+    return sorted(moves, key=lambda job_and_result: job_and_result[1].at)
+
+
+def _find_records_to_forget(
+    changes: Mapping[str, NodeChange], nodes: Sequence[Node], now: float
+) -> list[NodeRecord]:
+    """Return the unchanged records of lost nodes that are no longer worth listing."""
+    # A record stays while Ray lists its name, unless that is only a running server.
+    listed_names = {
+        node.name for node in nodes if not (node.is_server and node.state is NodeState.READY)
+    }
+    return [
+        change.record
+        for name, change in changes.items()
+        if name not in listed_names and not change.changed and is_forgotten(change.record, now)
+    ]
 
 
 def _cordon_all(
     changes: Collection[NodeChange], alarms: ClusterAlarms, needed: Collection[str], now: float
 ) -> bool:
-    """Cordon or drain the nodes with faults, as far as the breaker allows.
+    """Cordon or drain the nodes with faults, as far as the circuit breaker allows.
 
-    Return whether it has tripped.
+    Return whether the breaker is tripped. ``needed``: see ``find_needed_nodes``.
     """
     workers = [change for change in changes if change.record.seen.cpus > 0]
     excused = suspects.find_excused_strikes(change.record for change in workers)
-    open_nodes = sum(change.record.takes_jobs for change in workers)
-    size = sum(change.record.reachable for change in workers)
-    recent = sum(_counts_for_breaker(change.record, alarms, now) for change in workers)
-    tripped = alarms.breaker_since is not None
+    open_count = sum(1 for change in workers if change.record.takes_jobs)
+    cluster_size = sum(1 for change in workers if change.record.reachable)
+    recent_cordons = sum(1 for change in workers if _counts_for_breaker(change.record, alarms, now))
+    is_tripped = alarms.breaker_since is not None
     for change in workers:
-        was_open = change.record.takes_jobs
+        other_open_count = open_count - 1 if change.record.takes_jobs else open_count
         is_needed = change.record.name in needed
         cordon = change.record.automatic
-        suspects.judge_node(change, excused, open_nodes - was_open, is_needed)
+        suspects.judge_node(change, excused, other_open_count, is_needed)
         if is_needed and cordon is not None and cordon.is_precaution and not change.record.faults:
             _lift_precaution(change)
         elif change.record.automatic is not None:
-            _cordon(change, may_drain=not tripped or change.record.automatic.wish is Wish.DRAINING)
-        elif change.record.reachable and change.record.faults and not tripped:
-            _cordon(change, may_drain=True)
-            open_nodes = open_nodes - was_open
-            recent = recent + 1
-            tripped = size >= BREAKER_MIN_NODES and 2 * recent >= size
-    return tripped
+            # A tripped breaker lets a drain go on, but starts no new one.
+            is_draining = change.record.automatic.wish is Wish.DRAINING
+            _update_automatic_cordon(change, may_drain=not is_tripped or is_draining)
+        elif change.record.reachable and change.record.faults and not is_tripped:
+            _update_automatic_cordon(change, may_drain=True)
+            open_count = other_open_count
+            recent_cordons += 1
+            is_tripped = cluster_size >= BREAKER_MIN_NODES and 2 * recent_cordons >= cluster_size
+    return is_tripped
 
 
 def _lift_precaution(change: NodeChange) -> None:
+    """Take back a node that was cordoned only for flapping, and forget its losses."""
     strikes = tuple(
         strike for strike in change.record.strikes if strike.cause not in suspects.LOSS_CAUSES
     )
@@ -177,7 +195,11 @@ def _lift_precaution(change: NodeChange) -> None:
 
 
 def _counts_for_breaker(record: NodeRecord, alarms: ClusterAlarms, now: float) -> bool:
-    """Routine checks are spread over time, so a common cause takes longer to show in them."""
+    """Return whether KeepStep cordoned the node recently enough to count toward the breaker.
+
+    A cordon for a failed check counts for longer. Routine checks are spread over time, so a common
+    cause takes longer to show in them.
+    """
     if record.automatic is None:
         return False
     window_s = (
@@ -188,7 +210,7 @@ def _counts_for_breaker(record: NodeRecord, alarms: ClusterAlarms, now: float) -
     return record.automatic.at > max(now - window_s, alarms.breaker_reset_at or 0.0)
 
 
-def _cordon(change: NodeChange, may_drain: bool) -> None:
+def _update_automatic_cordon(change: NodeChange, may_drain: bool) -> None:
     """Make KeepStep's cordon match the worst fault.
 
     When all faults have ended, jobs may stay, but the cordon lasts until a check.
@@ -196,9 +218,9 @@ def _cordon(change: NodeChange, may_drain: bool) -> None:
     old = change.record.automatic
     faults = change.record.faults
     wish = WISH_OF[faults[0].action] if faults and may_drain else Wish.CORDONED
-    is_precaution = all(fault.type == ServerCondition.FLAPPING for fault in faults) and (
-        old is None or old.is_precaution
-    )
+    only_flaps = all(fault.type == ServerCondition.FLAPPING for fault in faults)
+    is_precaution = only_flaps and (old is None or old.is_precaution)
+    # Only a new cordon, or one that becomes a drain, gets a new reason and an event.
     if old is None or (old.wish, wish) == (Wish.CORDONED, Wish.DRAINING):
         change.set(
             automatic=NodeCordon(
@@ -219,9 +241,13 @@ def _has_calmed(records: Sequence[NodeRecord], tripped_at: float, now: float) ->
     return not is_any_sick and tripped_at < returned_at <= now - BREAKER_CALM_S
 
 
-def _alarms(
+def _update_alarms(
     records: Sequence[NodeRecord], old: ClusterAlarms, tripped: bool, now: float
 ) -> tuple[dict[str, float | None], list[NodeEventRecord]]:
+    """Return the fields of ``ClusterAlarms`` that change, and the events about that.
+
+    ``tripped``: whether the circuit breaker is tripped after this pass.
+    """
     changed: dict[str, float | None] = {}
     events = []
     if tripped and old.breaker_since is None:
@@ -229,21 +255,17 @@ def _alarms(
         events.append(NodeEventRecord(None, now, NodeReason.BREAKER_TRIPPED, BREAKER_TRIPPED))
     elif old.breaker_since is not None and _has_calmed(records, old.breaker_since, now):
         changed |= {"breaker_since": None, "breaker_reset_at": now}
-        events.append(
-            NodeEventRecord(
-                None,
-                now,
-                NodeReason.BREAKER_RESET,
-                "all nodes are well again, so KeepStep resumes automatic cordons",
-            )
-        )
+        text = "all nodes are well again, so KeepStep resumes automatic cordons"
+        events.append(NodeEventRecord(None, now, NodeReason.BREAKER_RESET, text))
+    # The second alarm needs KeepStep to keep a node out. A cluster that people have closed gets
+    # none.
     kept_out = (
         record.automatic or (record.is_worker and record.lacks_storage) for record in records
     )
-    no_node = not any(record.takes_jobs for record in records) and any(kept_out)
-    if no_node and old.no_node_since is None:
+    is_no_node_left = not any(record.takes_jobs for record in records) and any(kept_out)
+    if is_no_node_left and old.no_node_since is None:
         changed["no_node_since"] = now
         events.append(NodeEventRecord(None, now, NodeReason.NO_NODE_LEFT, NO_NODE_LEFT))
-    elif not no_node and old.no_node_since is not None:
+    elif not is_no_node_left and old.no_node_since is not None:
         changed["no_node_since"] = None
     return changed, events

@@ -55,16 +55,16 @@ class ServerCondition(StrEnum):
         now: float,
         evidence: str = "",
     ) -> Condition:
-        severity = (
-            Severity.CRITICAL
-            if action in WISH_OF or self is ServerCondition.UNREACHABLE
-            else Severity.WARNING
-        )
+        """Return a condition of this type that begins ``now``. Its action sets its severity."""
         if action is HealthAction.RECORD:
             severity = Severity.INFO
+        elif action in WISH_OF or self is ServerCondition.UNREACHABLE:
+            severity = Severity.CRITICAL  # the node is out of service
+        else:
+            severity = Severity.WARNING
         return Condition(
             self.value,
-            "",
+            "",  # ``NodeChange.set_condition`` fills in the subject
             ConditionStatus.TRUE,
             reason,
             message,
@@ -176,16 +176,12 @@ class FinishedCheck:
 
     @property
     def status(self) -> CheckStatus:
-        """The worst of its results."""
-        found = {result.status for result in self.results}
-        return next(
-            (
-                s
-                for s in (CheckStatus.FAILED, CheckStatus.UNKNOWN, CheckStatus.PASSED)
-                if s in found
-            ),
-            CheckStatus.UNKNOWN,
-        )
+        """The worst of its results; UNKNOWN if all were skipped."""
+        statuses = {result.status for result in self.results}
+        for status in (CheckStatus.FAILED, CheckStatus.UNKNOWN, CheckStatus.PASSED):
+            if status in statuses:
+                return status
+        return CheckStatus.UNKNOWN
 
 
 @dataclass(frozen=True)
@@ -205,8 +201,8 @@ class NodeRecord:
     automatic: NodeCordon | None = None
     notice: NodeCordon | None = None  # the cloud takes the machine away
     uncordoned_at: float | None = None
-    reported: tuple[Condition, ...] = ()  # by its monitor
-    found: tuple[Condition, ...] = ()  # by the server
+    reported: tuple[Condition, ...] = ()  # the conditions that its monitor reports
+    found: tuple[Condition, ...] = ()  # the conditions that the server has found
     # Type and subject of conditions that a person overruled, until they end.
     ignored: tuple[tuple[str, str], ...] = ()
     monitor_memory: str = ""
@@ -243,8 +239,10 @@ class NodeRecord:
 
     @property
     def cordon(self) -> NodeCordon | None:
-        """The cordon that decides: a drain before a plain cordon, then the cloud's, a person's, and
-        KeepStep's.
+        """The cordon that decides, if it has any.
+
+        A drain goes before a plain cordon. Among equals, the order is: the cloud, a person,
+        KeepStep.
         """
         return max(self.cordons, key=lambda cordon: cordon.wish is Wish.DRAINING, default=None)
 
@@ -255,6 +253,7 @@ class NodeRecord:
 
     @property
     def deadline(self) -> float | None:
+        """When the machine goes away, by the earliest deadline of its cordons."""
         return min((cordon.deadline for cordon in self.cordons if cordon.deadline), default=None)
 
     @property
@@ -329,7 +328,8 @@ class NodeChange:
     """Collects the changes of one decision about one node. They are saved together."""
 
     def __init__(self, record: NodeRecord, now: float, actor: str = KEEPSTEP) -> None:
-        self.before = self.record = record
+        self.before = record
+        self.record = record  # with the changes so far
         self.now = now
         self.actor = actor
         self.events: list[NodeEventRecord] = []
@@ -340,6 +340,7 @@ class NodeChange:
         return bool(self.events or self.former) or self.record is not self.before
 
     def set(self, **fields: Any) -> None:
+        """Update fields of the record. It stays the same object if no value differs."""
         if any(getattr(self.record, name) != value for name, value in fields.items()):
             self.record = replace(self.record, **fields)
 
@@ -351,11 +352,17 @@ class NodeChange:
     def set_condition(
         self, kind: ServerCondition, condition: Condition | None, subject: str = ""
     ) -> None:
-        """Begin, update or (None) end one of the server's conditions. An update keeps its start."""
-        found = {(c.type, c.subject): c for c in self.record.found}
+        """Begin or update one of the server's conditions, or end it if ``condition`` is None.
+
+        ``kind`` and ``subject`` identify it. An update keeps its start time.
+        """
+        conditions = {(c.type, c.subject): c for c in self.record.found}
         key = (kind.value, subject)
         if condition is not None:
-            found[key] = replace(condition, subject=subject, since=found.get(key, condition).since)
-        elif found.pop(key, None) is None:
+            since = conditions[key].since if key in conditions else condition.since
+            conditions[key] = replace(condition, subject=subject, since=since)
+        elif key in conditions:
+            del conditions[key]
+        else:
             return
-        self.set(found=tuple(found.values()))
+        self.set(found=tuple(conditions.values()))

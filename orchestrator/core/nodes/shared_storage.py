@@ -33,8 +33,9 @@ class StorageProof:
 
 
 def proof_trigger(record: NodeRecord | None, report: HealthReport | None) -> Hashable:
-    """Return a value that changes when the node needs a new proof: with its mount, a strike or a
-    check.
+    """Return a value that changes when the node needs a new proof of the shared storage.
+
+    That is after a change of its mount, a new strike, or a check.
     """
     last_check = record.last_check if record else None
     return (
@@ -57,36 +58,41 @@ def apply_proofs(change: NodeChange, proofs: Mapping[str, StorageProof]) -> None
 
     Its worst worker decides. ``proofs``: by id, of the workers that need one.
     """
-    own = {worker.id: proofs[worker.id] for worker in change.record.workers if worker.id in proofs}
-    if not (own or change.record.found):
+    worker_proofs = {
+        worker.id: proofs[worker.id] for worker in change.record.workers if worker.id in proofs
+    }
+    if not (worker_proofs or change.record.found):
         return
     change.set(
         storage_tried=tuple(
             node_id
-            for node_id, one in own.items()
+            for node_id, one in worker_proofs.items()
             if one.status or node_id in change.record.storage_tried
         )
     )
-    proof = min(own.values(), key=lambda one: WORST_FIRST.index(one.status), default=None)
-    if not change.record.reachable or (proof is not None and proof.status is None):
+    worst = min(worker_proofs.values(), key=lambda one: WORST_FIRST.index(one.status), default=None)
+    is_proof_running = worst is not None and worst.status is None
+    if not change.record.reachable or is_proof_running:
         return
-    if proof is None or proof.status is CheckStatus.PASSED:
-        _end_lack(change)
+    if worst is None or worst.status is CheckStatus.PASSED:
+        _clear_storage_missing(change)
         change.set_condition(ServerCondition.STORAGE_UNVERIFIED, None)
-    elif proof.status is CheckStatus.FAILED:
-        _begin_lack(change, proof)
-    elif proof.status is CheckStatus.SKIPPED or not change.record.lacks_storage:
-        _end_lack(change)
+    elif worst.status is CheckStatus.FAILED:
+        _mark_storage_missing(change, worst)
+    elif worst.status is CheckStatus.SKIPPED or not change.record.lacks_storage:
+        # Nothing is proven. A skipped proof ends an earlier failure; one without a result does not.
+        _clear_storage_missing(change)
         kind = ServerCondition.STORAGE_UNVERIFIED
         change.set_condition(
             kind,
             kind.condition(
-                HealthAction.RECORD, "NoResult", proof.message, proof.remedy, change.now
+                HealthAction.RECORD, "NoResult", worst.message, worst.remedy, change.now
             ),
         )
 
 
-def _begin_lack(change: NodeChange, proof: StorageProof) -> None:
+def _mark_storage_missing(change: NodeChange, proof: StorageProof) -> None:
+    """Record that the node does not share the storage, and drop the strikes that this explains."""
     kind = ServerCondition.STORAGE_NOT_SHARED
     record = change.record
     if not record.lacks_storage:
@@ -101,11 +107,11 @@ def _begin_lack(change: NodeChange, proof: StorageProof) -> None:
         kind, kind.condition(HealthAction.WARN, kind.value, proof.message, proof.remedy, change.now)
     )
     change.set_condition(ServerCondition.STORAGE_UNVERIFIED, None)
-    # It says the same, and would outlast the repair.
+    # A failed storage check says the same, and would outlast the repair.
     change.set_condition(ServerCondition.CHECK_FAILED, None, "storage")
 
 
-def _end_lack(change: NodeChange) -> None:
+def _clear_storage_missing(change: NodeChange) -> None:
     if change.record.lacks_storage:
         change.log(NodeReason.CONDITION_ENDED, ServerCondition.STORAGE_NOT_SHARED.value)
         change.set_condition(ServerCondition.STORAGE_NOT_SHARED, None)

@@ -4,6 +4,9 @@ Invariants
 - A job can cause or forge any strike. So strikes cordon a node only if they come from several
   projects and several users.
 - The last nodes of a cluster are not cordoned on suspicion, unless they would fail the whole queue.
+
+A strike is a failure of a job that counts against a node. A witness is an independent party whose
+jobs have given strikes.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ LAUNCH_CAUSES = frozenset({"cannot_start", "start_timeout"})
 LOSS_CAUSES = frozenset({"agent_lost", "node_lost"})
 STORAGE_CAUSES = LAUNCH_CAUSES | {"hang"}  # a missing mount explains these
 MOVE_CAUSE = "trial_move"
-CAUSES = LAUNCH_CAUSES | LOSS_CAUSES | {"signal", "hang", "hardware", "replicas_differ"}
+STRIKE_CAUSES = LAUNCH_CAUSES | LOSS_CAUSES | {"signal", "hang", "hardware", "replicas_differ"}
 SUSPECT_AT_ONCE = {  # by cause, the message
     MOVE_CAUSE: "A job was slow or kept failing on it, and is well on another node.",
     "replicas_differ": "A job's replica on it differed from those of most other ranks.",
@@ -57,14 +60,14 @@ BARRED_S = HOUR
 
 
 def gives_strike(incident: Incident) -> bool:
-    """Return whether the node may be at fault.
+    """Return whether an incident counts against its blamed node, because that may be at fault.
 
-    It is not for drills, errors of the job, and kills by a person or another program.
+    Drills, errors of the job, and kills by a person or another program do not count.
     """
     # A shell exits with 128 + n after signal n.
     signal = incident.signal or max(0, (incident.exit_code or 0) - 128)
-    # Either end of a link may be at fault.
-    plausible = incident.cause in CAUSES or (signal > 0 and incident.cause != "network")
+    # A network error does not count, because either end of the link may be at fault.
+    plausible = incident.cause in STRIKE_CAUSES or (signal > 0 and incident.cause != "network")
     return (
         plausible
         and incident.kind is FailureClass.INFRASTRUCTURE
@@ -83,16 +86,17 @@ def add_strikes(
 
     Return the new strikes.
     """
-    new = []
+    new_strikes = []
     now = change.now
-    for number, incident in incidents:
-        if number <= change.record.incidents_seen or not gives_strike(incident):
+    for incident_id, incident in incidents:
+        if incident_id <= change.record.incidents_seen or not gives_strike(incident):
             continue
-        change.set(incidents_seen=number)
-        if not (change.record.lacks_storage and incident.cause in STORAGE_CAUSES):
+        change.set(incidents_seen=incident_id)
+        is_explained = change.record.lacks_storage and incident.cause in STORAGE_CAUSES
+        if not is_explained:
             program = bundles.get(incident.job_id) or incident.job_id
             submitter = submitters.get(incident.job_id)
-            new.append(
+            new_strikes.append(
                 NodeStrike(
                     min(incident.at, now),
                     incident.job_id,
@@ -102,24 +106,26 @@ def add_strikes(
                     submitter,
                 )
             )
-            # All users read this, so no error text.
+            # All users can read this event, so it must not quote the job's error.
             change.log(NodeReason.STRIKE, f"{incident.job_id} failed here ({incident.cause})")
     strikes = tuple(
-        strike for strike in (*change.record.strikes, *new) if now - strike.at < STRIKE_LIFE_S
+        strike
+        for strike in (*change.record.strikes, *new_strikes)
+        if now - strike.at < STRIKE_LIFE_S
     )
     change.set(
         strikes=strikes[-MAX_STRIKES:],
         losses=tuple(at for at in change.record.losses if now - at < FLAP_WINDOW_S),
     )
-    return new
+    return new_strikes
 
 
 def add_move_strike(change: NodeChange, job: Job, result: MoveResult, is_busy: bool) -> None:
     """Give this node a strike because ``job`` has run well since it left.
 
-    If other jobs hold the node, they may have slowed it down.
+    Slowness does not count if the node ``is_busy``, because its other jobs may have been the cause.
     """
-    if result.at <= change.record.moves_seen:
+    if result.at <= change.record.moves_seen:  # it was counted in an earlier pass
         return
     change.set(moves_seen=result.at)
     if not (result.is_for_speed and is_busy):
@@ -142,7 +148,7 @@ def add_move_strike(change: NodeChange, job: Job, result: MoveResult, is_busy: b
 def find_excused_strikes(records: Iterable[NodeRecord]) -> set[NodeStrike]:
     """Return the strikes whose program failed the same way on another node, within an hour or two.
 
-    Then it is the likelier cause.
+    Then the program is the likelier cause, not the node.
     """
     strikes = [
         (record.name, strike)
@@ -150,12 +156,12 @@ def find_excused_strikes(records: Iterable[NodeRecord]) -> set[NodeStrike]:
         for strike in record.strikes
         if strike.cause != "node_lost"
     ]
+    # The names of the nodes by program, cause and hour. A strike also counts in the adjacent hours.
     nodes: dict[tuple[str, str, float], set[str]] = {}
     for name, strike in strikes:
-        for hours in (-1, 0, 1):
-            nodes.setdefault((strike.program, strike.cause, strike.at // HOUR + hours), set()).add(
-                name
-            )
+        hour = strike.at // HOUR
+        for near_hour in (hour - 1, hour, hour + 1):
+            nodes.setdefault((strike.program, strike.cause, near_hour), set()).add(name)
     return {
         strike
         for _, strike in strikes
@@ -164,7 +170,7 @@ def find_excused_strikes(records: Iterable[NodeRecord]) -> set[NodeStrike]:
 
 
 def _once_per_outage(strikes: Iterable[NodeStrike]) -> list[NodeStrike]:
-    """Every job on a node reports its loss. Keep only the first report."""
+    """Drop repeated strikes for the same loss of a node, which every job on it reports."""
     kept: list[NodeStrike] = []
     for strike in strikes:
         if not any(
@@ -176,15 +182,14 @@ def _once_per_outage(strikes: Iterable[NodeStrike]) -> list[NodeStrike]:
 
 
 def score_strikes(strikes: Iterable[NodeStrike], now: float) -> float:
-    """Return the number of different jobs in ``strikes`` (oldest first), each weighted by the age
-    of its newest strike.
+    """Return the number of different jobs in ``strikes``, which must be oldest first.
+
+    Each job counts less with the age of its newest strike: half after ``HALF_LIFE_S``.
     """
-    return sum(
-        {
-            strike.job_id: 0.5 ** (max(0.0, now - strike.at) / HALF_LIFE_S) for strike in strikes
-        }.values(),
-        0.0,
-    )
+    weight_by_job = {
+        strike.job_id: 0.5 ** (max(0.0, now - strike.at) / HALF_LIFE_S) for strike in strikes
+    }
+    return sum(weight_by_job.values(), 0.0)
 
 
 def count_witnesses(strikes: Iterable[NodeStrike]) -> int:
@@ -197,9 +202,10 @@ def count_witnesses(strikes: Iterable[NodeStrike]) -> int:
 
 
 def barred_projects(record: NodeRecord, now: float) -> set[str]:
-    """Return the projects whose jobs should wait for other nodes.
+    """Return the projects whose jobs recently could not start on this suspect node.
 
-    A node that fails every launch is always the first to be free.
+    They should wait for other nodes, because one that fails every launch is always the first to be
+    free.
     """
     if record.suspicion is None:
         return set()
@@ -214,70 +220,81 @@ def barred_projects(record: NodeRecord, now: float) -> set[str]:
 def judge_node(
     change: NodeChange, excused: Collection[NodeStrike], others: int, is_needed: bool
 ) -> None:
-    """Begin or end the conditions Suspect and Flapping.
+    """Begin or end the node's conditions Suspect and Flapping.
 
-    ``excused``: see ``find_excused_strikes``. ``others``: other nodes that take jobs.
-
-    ``is_needed``: see ``availability.find_needed_nodes``.
+    ``excused``: strikes that do not count, see ``find_excused_strikes``. ``others``: how many other
+    nodes take jobs. ``is_needed``: a job cannot do without it, so flapping only warns.
     """
     record = change.record
     if not (record.strikes or record.losses or record.found):
         return
     if record.automatic is not None:
-        others = KEEP_NODES  # it is out already
+        others = KEEP_NODES  # it is cordoned already, so that stays however few nodes are left
     strikes = _once_per_outage(strike for strike in record.strikes if strike not in excused)
     change.set_condition(ServerCondition.SUSPECT, _detect_suspect(strikes, others, change.now))
-    change.set_condition(
-        ServerCondition.FLAPPING, _detect_flapping(record, 0 if is_needed else others, change.now)
-    )
+    flapping = _detect_flapping(record, 0 if is_needed else others, change.now)
+    change.set_condition(ServerCondition.FLAPPING, flapping)
 
 
 def _detect_suspect(strikes: Sequence[NodeStrike], others: int, now: float) -> Condition | None:
-    launches = [strike for strike in strikes if strike.cause in LAUNCH_CAUSES]
-    attempts = {(strike.job_id, strike.attempt) for strike in launches if now - strike.at < DAY}
-    strong = [
+    """Return the condition Suspect if a node's strikes call for it, else None.
+
+    ``others``: how many other nodes take jobs. The condition cordons the node only if several
+    witnesses confirm it, and enough nodes remain.
+    """
+    failed_launches = [strike for strike in strikes if strike.cause in LAUNCH_CAUSES]
+    failed_attempts = {
+        (strike.job_id, strike.attempt) for strike in failed_launches if now - strike.at < DAY
+    }
+    decisive = [
         strike
         for strike in strikes
         if strike.cause in SUSPECT_AT_ONCE and now - strike.at < HALF_LIFE_S
     ]
-    if score_strikes(launches, now) >= SUSPECT_SCORE or len(attempts) >= FAILED_LAUNCHES:
-        strikes = launches
-        keep = KEEP_NODES_AFTER_LAUNCHES
+    if (
+        score_strikes(failed_launches, now) >= SUSPECT_SCORE
+        or len(failed_attempts) >= FAILED_LAUNCHES
+    ):
+        strikes = failed_launches
+        min_others = KEEP_NODES_AFTER_LAUNCHES
         reason = "FailedLaunches"
         what = "could not start"
-        if (
-            count_witnesses(
-                s for s in launches if s.cause == "cannot_start" and now - s.at < QUEUE_WINDOW_S
-            )
-            >= QUEUE_WITNESSES
-        ):
-            keep = 0
+        just_failed = [
+            strike
+            for strike in failed_launches
+            if strike.cause == "cannot_start" and now - strike.at < QUEUE_WINDOW_S
+        ]
+        if count_witnesses(just_failed) >= QUEUE_WITNESSES:
+            min_others = 0  # it would fail the whole queue, so cordon even the last node
     elif score_strikes(strikes, now) >= SUSPECT_SCORE:
-        keep = KEEP_NODES
+        min_others = KEEP_NODES
         reason = "FailedJobs"
         what = "failed"
-    elif strong:
-        return _suspect_at_once(strong[-1], now)
+    elif decisive:
+        return _warn_after_one_strike(decisive[-1], now)
     else:
         return None
-    jobs = {strike.job_id: strike.cause for strike in strikes}
+    cause_by_job = {strike.job_id: strike.cause for strike in strikes}
     message = (
-        f"{len(jobs)} different jobs {what} on it."
-        if len(jobs) > 1
-        else f"A job {what} on it in {len(attempts)} attempts."
+        f"{len(cause_by_job)} different jobs {what} on it."
+        if len(cause_by_job) > 1
+        else f"A job {what} on it in {len(failed_attempts)} attempts."
     )
-    evidence = ", ".join(f"{job} ({cause})" for job, cause in list(jobs.items())[-5:])
+    evidence = ", ".join(f"{job} ({cause})" for job, cause in list(cause_by_job.items())[-5:])
     remedy = f"Find the cause with `keepstep incidents {strikes[-1].job_id}` and repair it."
     is_confirmed = (
         count_witnesses(strike for strike in strikes if now - strike.at < HALF_LIFE_S) > 1
     )
     return ServerCondition.SUSPECT.condition(
-        _action(is_confirmed, others, keep), reason, message, remedy, now, evidence
+        _choose_action(is_confirmed, others, min_others), reason, message, remedy, now, evidence
     )
 
 
-def _suspect_at_once(strike: NodeStrike, now: float) -> Condition:
-    """It only warns, because one job can stage all of this."""
+def _warn_after_one_strike(strike: NodeStrike, now: float) -> Condition:
+    """Return the condition Suspect for a strike that is enough by itself.
+
+    It only warns, because a single job could fake such a strike.
+    """
     job_id = strike.job_id
     message = SUSPECT_AT_ONCE[strike.cause]
     remedy = f"Find the cause with `keepstep events {job_id}` and repair it."
@@ -287,6 +304,10 @@ def _suspect_at_once(strike: NodeStrike, now: float) -> Condition:
 
 
 def _detect_flapping(record: NodeRecord, others: int, now: float) -> Condition | None:
+    """Return the condition Flapping if the node keeps leaving the cluster, else None.
+
+    ``others``: how many other nodes take jobs.
+    """
     # Ray misses short outages, and every job on the node reports the same one. So the witness that
     # saw the most counts.
     reported = [
@@ -302,9 +323,10 @@ def _detect_flapping(record: NodeRecord, others: int, now: float) -> Condition |
     remedy = "Check its network link, its power and the log of its `keepstep join`, service or pod."
     is_confirmed = len(record.losses) >= FLAPS or count_witnesses(reported) > 1
     return ServerCondition.FLAPPING.condition(
-        _action(is_confirmed, others, KEEP_NODES), "RepeatedLosses", message, remedy, now
+        _choose_action(is_confirmed, others, KEEP_NODES), "RepeatedLosses", message, remedy, now
     )
 
 
-def _action(is_confirmed: bool, others: int, keep: int) -> HealthAction:
-    return HealthAction.CORDON if is_confirmed and others >= keep else HealthAction.WARN
+def _choose_action(is_confirmed: bool, others: int, min_others: int) -> HealthAction:
+    """Cordon a node only if its fault is confirmed, and enough other nodes take jobs."""
+    return HealthAction.CORDON if is_confirmed and others >= min_others else HealthAction.WARN

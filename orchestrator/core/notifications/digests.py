@@ -1,7 +1,8 @@
 """Turns a target's waiting notifications into messages, so that one outage sends one message.
 
 PURE. Invariant: a notification is left out only if the target has heard of its episode. All other
-notifications are at most merged or delayed.
+notifications are at most merged or delayed. Notifications of one episode repeat each other. A topic
+groups the events that one cause may raise for many jobs or nodes.
 """
 
 from __future__ import annotations
@@ -11,10 +12,9 @@ from dataclasses import dataclass, replace
 
 from orchestrator.core.notifications.messages import NoticeEvent, Notification
 
-# After the newest notification of a topic; after its oldest.
-GATHER_S = 30.0
-MAX_GATHER_S = 300.0
-BETWEEN_S = 1800.0  # two messages of one topic
+GATHER_S = 30.0  # a topic waits this long after its newest notification, in case more follow
+MAX_GATHER_S = 300.0  # but no longer than this after its oldest
+BETWEEN_S = 1800.0  # at least this long between two messages of one topic
 EPISODE_S = 6 * 3600.0  # after this, a repeat is news again
 MAX_NAMED = 20
 # One cause may raise these for many jobs or nodes, over minutes.
@@ -47,57 +47,61 @@ def plan_digests(
 
     ``heard``: when the target last got each topic and episode.
     """
-    episodes = set(keep_recent_episodes(heard, now))
+    known_episodes = set(keep_recent_episodes(heard, now))
+    # The key of a batch is its topic. Without one, it is the index at which the batch begins.
     batches: dict[str | int, list[Notification]] = {}
     repeats = []
-    run = 0
+    batch_start = 0
     for index, notification in enumerate(waiting):
-        if notification.event not in CORDONS or notification.event != waiting[run].event:
-            run = index
-        if notification.episode in episodes:
+        event = notification.event
+        continues_cordons = event in CORDONS and event == waiting[batch_start].event
+        if not continues_cordons:
+            batch_start = index
+        if notification.episode in known_episodes:
             repeats.append(notification)
             continue
         if notification.episode:
-            episodes.add(notification.episode)
-        batches.setdefault(TOPICS.get(notification.event, run), []).append(notification)
-    return [
+            known_episodes.add(notification.episode)
+        batches.setdefault(TOPICS.get(event, batch_start), []).append(notification)
+    digests = [
         _merge(batch)
         for key, batch in batches.items()
-        if isinstance(key, int) or _is_due(batch, heard.get(key), now)
-    ], repeats
+        if isinstance(key, int) or _is_due(batch, heard.get(key), now)  # only topics wait
+    ]
+    return digests, repeats
 
 
 def keep_recent_episodes(heard: Mapping[str, float], now: float) -> dict[str, float]:
+    """Drop the topics and episodes that the target heard of so long ago that a repeat is news."""
     return {key: at for key, at in heard.items() if abs(now - at) < EPISODE_S}
 
 
 def _is_due(batch: Sequence[Notification], sent_at: float | None, now: float) -> bool:
-    """Distances count in both directions, because an earlier leader may have had another clock."""
+    """Return whether a topic's batch has gathered long enough, and may follow its last message.
+
+    ``sent_at``: the time of that message. Distances count in both directions, because an earlier
+    leader may have had another clock.
+    """
     is_complete = abs(now - batch[-1].at) >= GATHER_S or abs(now - batch[0].at) >= MAX_GATHER_S
     return is_complete and (sent_at is None or abs(now - sent_at) >= BETWEEN_S)
 
 
 def _merge(batch: Sequence[Notification]) -> NotificationDigest:
-    """The message has the newest id. A retry that has grown must not look like a duplicate."""
+    """Combine a batch into one message: the first one's text, and the names of the other subjects.
+
+    The message has the newest id, because a retry that has grown must not look like a duplicate.
+    """
     first = batch[0]
-    others = [
-        *dict.fromkeys(
-            (notification.event, notification.node or notification.job_id or "")
-            for notification in batch
-        )
-    ][1:]
+    # Each pair of event and node or job counts once.
+    subjects = dict.fromkeys((one.event, one.node or one.job_id or "") for one in batch)
+    _, *others = subjects
+    names_by_event: dict[str, list[str]] = {}
+    for event, name in others:
+        names_by_event.setdefault(event, []).append(name)
     text = first.text
-    for event in dict.fromkeys(event for event, _ in others):
-        names = [name for each, name in others if each == event]
-        text += (
-            f"\n{event} also for {len(names)} more: "
-            f"{', '.join(names[:MAX_NAMED])}{', ...' * (len(names) > MAX_NAMED)}"
-        )
-    keys = filter(
-        None, (TOPICS.get(first.event), *(notification.episode for notification in batch))
-    )
-    return NotificationDigest(
-        replace(first, id=batch[-1].id, text=text, others=tuple(name for _, name in others)),
-        tuple(batch),
-        tuple(keys),
-    )
+    for event, names in names_by_event.items():
+        ellipsis = ", ..." if len(names) > MAX_NAMED else ""
+        text += f"\n{event} also for {len(names)} more: {', '.join(names[:MAX_NAMED])}{ellipsis}"
+    merged = replace(first, id=batch[-1].id, text=text, others=tuple(name for _, name in others))
+    keys = [TOPICS.get(first.event), *(one.episode for one in batch)]
+    return NotificationDigest(merged, parts=tuple(batch), keys=tuple(key for key in keys if key))

@@ -6,9 +6,10 @@ PURE. A notification is saved together with the change that it reports, and sent
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from enum import StrEnum
+from typing import NamedTuple
 
 from keepstep.protocol.sanitizing import cut_text
 from keepstep.reasons import CONTROL, EventReason, Reason
@@ -44,7 +45,7 @@ class NoticeEvent(StrEnum):
 
 TEST = "Test"  # the event of a test notification, which no target can refuse
 AFFECTED_S = DAY  # news about a node concerns the projects whose jobs ran on it within this time
-QUOTED = 500  # characters of a job's own text in a notification
+MAX_QUOTE_CHARS = 500  # characters of a job's own text in a notification
 TEXTS: dict[str, str] = {
     NodeReason.CORDONED: "Node {node} was cordoned by {actor}: {message}",
     NodeReason.DRAINING: "Node {node} is being drained by {actor}: {message}",
@@ -91,13 +92,12 @@ class Notification:
     affected: tuple[str, ...] = ()  # the projects that have used ``node``; the store fills it in
     id: int | None = None  # assigned by the store, increasing
     episode: str | None = None  # notifications with the same one repeat each other
-    others: tuple[
-        str, ...
-    ] = ()  # nodes or job ids of the notifications that were merged into this one
+    # The nodes or job ids of the notifications that were merged into this one.
+    others: tuple[str, ...] = ()
 
     @property
     def message_id(self) -> str:
-        """The same in every retry.
+        """An id by which a receiver can spot duplicates. It is the same in every retry.
 
         It includes the time, because ids repeat after a backup is restored.
         """
@@ -105,94 +105,98 @@ class Notification:
 
 
 def build_node_notifications(events: Iterable[NodeEventRecord]) -> list[Notification]:
-    notifications = (
-        Notification(e.at, e.reason, TEXTS[e.reason].format_map(vars(e)), e.node)
-        for e in events
-        if e.reason in TEXTS
-    )
-    return [
-        replace(notification, episode=f"{notification.node} lost")
-        if notification.event == NodeReason.LOST
-        else notification
-        for notification in notifications
-    ]
+    """Return a notification for each node event that has a text in ``TEXTS``."""
+    notifications = []
+    for event in events:
+        if event.reason not in TEXTS:
+            continue
+        text = TEXTS[event.reason].format_map(vars(event))
+        # A node that is lost again and again is one episode.
+        episode = f"{event.node} lost" if event.reason == NodeReason.LOST else None
+        notifications.append(
+            Notification(event.at, event.reason, text, event.node, episode=episode)
+        )
+    return notifications
 
 
 def build_job_notifications(step: JobUpdate) -> list[Notification]:
-    """Return notifications if the job seems wrong or slow, no longer saves or trains, succeeds or
-    fails.
+    """Return the notifications for a job's new warnings, its long pauses, and its end.
 
     They leave out the job's message, which may quote the script's output. A sweep or study speaks
     for its members, unless one now waits for its user or suffers an outage.
     """
     job = step.job
-    notifications: list[Notification] = []
-
-    def add(at: float, event: NoticeEvent, text: str) -> None:
-        if (
-            not job.member_of
-            or job.is_paused_by_verification
-            or event in (NoticeEvent.LONG_PAUSE, NoticeEvent.SAVING_OVERDUE)
-        ):
+    speaks_for_itself = not job.member_of or job.is_paused_by_verification
+    notifications = []
+    for at, event, text in (*_list_warnings(step), *_list_long_pauses(step), *_list_end(step)):
+        is_outage = event in (NoticeEvent.LONG_PAUSE, NoticeEvent.SAVING_OVERDUE)
+        if speaks_for_itself or is_outage:
+            episode = _episode_key(step, event)
             notifications.append(
-                Notification(
-                    at,
-                    event,
-                    text,
-                    job_id=job.id,
-                    project=job.project,
-                    episode=_episode(step, event),
-                )
-            )
-
-    reports = "is being suspended. It reports" if job.is_paused_by_verification else "reports"
-    newest = {event.reason: event for event in step.events}
-    # A sweep that ends takes over the warnings of its best member.
-    if job.backlog.overdue_since is None:
-        newest.pop(NoticeEvent.SAVING_OVERDUE, None)
-    for kind, advice in ADVICE.items():
-        event = newest.get(kind)
-        if event:
-            # So that the text cannot end its quote or its line.
-            quote = json.dumps(cut_text(event.message, QUOTED), ensure_ascii=False)
-            add(
-                event.at,
-                kind,
-                f"Job {job.name} {reports}: {quote}. See `keepstep events {job.id}`. {advice}.",
-            )
-    for event in filter(is_long_pause, step.events):
-        advice = (
-            "It continues by itself once the cause is gone. "
-            f"If `keepstep get {job.id}` still shows a fault, you must repair that."
-        )
-        add(
-            event.at,
-            NoticeEvent.LONG_PAUSE,
-            f"Job {job.name} is not training. {event.message}. {advice}",
-        )
-    subject = f"{job.kind.capitalize()} {job.name}"
-    command = "report" if job.set_state else "get"
-    for event in [event for event in step.events if event.reason == job.reason][-1:]:
-        if job.state is JobState.FAILED:
-            add(
-                event.at,
-                NoticeEvent.JOB_FAILED,
-                f"{subject} failed with the reason {job.reason}. See `keepstep get {job.id}`.",
-            )
-        elif job.state is JobState.SUCCEEDED:
-            add(
-                event.at,
-                NoticeEvent.JOB_SUCCEEDED,
-                f"{subject} {'has its answer' if job.spec.study else 'succeeded'}. "
-                f"See `keepstep {command} {job.id}`.",
+                Notification(at, event, text, job_id=job.id, project=job.project, episode=episode)
             )
     return notifications
 
 
-def _episode(step: JobUpdate, event: NoticeEvent) -> str | None:
-    """A pause while checkpoints are overdue is the same outage.
+class _JobNews(NamedTuple):
+    """What a notification about a job would say."""
 
-    A job that now waits for its user is always news.
+    at: float
+    event: NoticeEvent
+    text: str
+
+
+def _list_warnings(step: JobUpdate) -> Iterator[_JobNews]:
+    """Yield the step's newest warning of each kind in ``ADVICE``, quoted and with that advice."""
+    job = step.job
+    verb = "is being suspended. It reports" if job.is_paused_by_verification else "reports"
+    newest_by_reason = {event.reason: event for event in step.events}
+    # A sweep that ends takes over the warnings of its best member, but is not overdue itself.
+    if job.backlog.overdue_since is None:
+        newest_by_reason.pop(NoticeEvent.SAVING_OVERDUE, None)
+    for kind, advice in ADVICE.items():
+        event = newest_by_reason.get(kind)
+        if event:
+            # As JSON, the job's text cannot end its quote or its line.
+            quote = json.dumps(cut_text(event.message, MAX_QUOTE_CHARS), ensure_ascii=False)
+            text = f"Job {job.name} {verb}: {quote}. See `keepstep events {job.id}`. {advice}."
+            yield _JobNews(event.at, kind, text)
+
+
+def _list_long_pauses(step: JobUpdate) -> Iterator[_JobNews]:
+    job = step.job
+    for event in filter(is_long_pause, step.events):
+        text = (
+            f"Job {job.name} is not training. {event.message}. "
+            "It continues by itself once the cause is gone. "
+            f"If `keepstep get {job.id}` still shows a fault, you must repair that."
+        )
+        yield _JobNews(event.at, NoticeEvent.LONG_PAUSE, text)
+
+
+def _list_end(step: JobUpdate) -> Iterator[_JobNews]:
+    """Yield the job's failure or success, if this step has the event for it."""
+    job = step.job
+    state_events = [event for event in step.events if event.reason == job.reason]
+    if not state_events:
+        return
+    at = state_events[-1].at
+    subject = f"{job.kind.capitalize()} {job.name}"
+    if job.state is JobState.FAILED:
+        text = f"{subject} failed with the reason {job.reason}. See `keepstep get {job.id}`."
+        yield _JobNews(at, NoticeEvent.JOB_FAILED, text)
+    elif job.state is JobState.SUCCEEDED:
+        result = "has its answer" if job.spec.study else "succeeded"
+        command = "report" if job.set_state else "get"
+        text = f"{subject} {result}. See `keepstep {command} {job.id}`."
+        yield _JobNews(at, NoticeEvent.JOB_SUCCEEDED, text)
+
+
+def _episode_key(step: JobUpdate, event: NoticeEvent) -> str | None:
+    """Return a key that is equal for notifications that repeat each other; None: it is always news.
+
+    A pause while checkpoints are overdue is the same outage. A job that now waits for its user gets
+    a new key.
     """
     job = step.job
     lacks_checkpoints = job.backlog.lacks_checkpoints
@@ -202,9 +206,9 @@ def _episode(step: JobUpdate, event: NoticeEvent) -> str | None:
         return f"{job.id} overdue {job.backlog.overdue_since} {lacks_checkpoints}"
     if event not in ADVICE:
         return None
-    restarts = any(each.reason == EventReason.FAILURE for each in step.events)
-    # The owner must still hear if that has not helped.
-    if restarts and event in (NoticeEvent.DIVERGED, NoticeEvent.REPLICAS_DIFFER):
+    is_restarting = any(each.reason == EventReason.FAILURE for each in step.events)
+    # A warning that leads to a rollback has its own key, so the owner still hears if that fails.
+    if is_restarting and event in (NoticeEvent.DIVERGED, NoticeEvent.REPLICAS_DIFFER):
         return f"{job.id} {event} rollback"
     return f"{job.id} {event} {job.paused_attempt}"
 
@@ -216,6 +220,8 @@ def audit_preemptions(step: JobUpdate) -> list[AuditRecord]:
     """
     entries = []
     for event in step.events:
+        # An event with a ``source_seq`` was reported by the group. Only the server's own ones
+        # count.
         if event.reason in (EventReason.PREEMPTING, Reason.PREEMPTED) and event.source_seq is None:
             detail = (
                 event.message
@@ -232,10 +238,13 @@ def audit_preemptions(step: JobUpdate) -> list[AuditRecord]:
 
 def audit_automatic_cordons(events: Iterable[NodeEventRecord]) -> list[AuditRecord]:
     """Return entries for the audit log if KeepStep itself takes a node out or back."""
-    own = (
-        e
-        for e in events
-        if e.actor == KEEPSTEP
-        and e.reason in (NodeReason.CORDONED, NodeReason.DRAINING, NodeReason.UNCORDONED)
+    automatic = (
+        event
+        for event in events
+        if event.actor == KEEPSTEP
+        and event.reason in (NodeReason.CORDONED, NodeReason.DRAINING, NodeReason.UNCORDONED)
     )
-    return [AuditRecord(e.at, KEEPSTEP, e.reason, e.node or "", detail=e.message) for e in own]
+    return [
+        AuditRecord(event.at, KEEPSTEP, event.reason, event.node or "", detail=event.message)
+        for event in automatic
+    ]

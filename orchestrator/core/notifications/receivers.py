@@ -99,18 +99,21 @@ class DeliveryHealth:
 
     @property
     def retry_at(self) -> float | None:
+        """When to try again after a failure, with a pause that doubles; None if none is pending."""
         if not self.failures or self.failed_at is None:
             return None
-        return self.failed_at + min(
-            LONGEST_RETRY_S, FIRST_RETRY_S * 2.0 ** min(self.failures - 1, 20)
-        )
+        doublings = min(self.failures - 1, 20)  # a huge exponent would overflow
+        return self.failed_at + min(LONGEST_RETRY_S, FIRST_RETRY_S * 2.0**doublings)
 
     def is_due(self, now: float) -> bool:
         """Return whether to send now.
 
         A failure in the future means that the last leader had another clock.
         """
-        return self.retry_at is None or not (self.failed_at or 0.0) <= now < self.retry_at
+        if self.retry_at is None:
+            return True
+        is_pausing = (self.failed_at or 0.0) <= now < self.retry_at
+        return not is_pausing
 
 
 @dataclass(frozen=True)
@@ -125,6 +128,7 @@ class DeliveryResult:
     is_final: bool = False
 
     def added_to(self, health: DeliveryHealth, keys: tuple[str, ...] = ()) -> DeliveryHealth:
+        """Return the target's health after this try. ``keys``: the sent topic and episodes."""
         if not self.error:
             return replace(
                 health,
@@ -132,14 +136,10 @@ class DeliveryResult:
                 failures=0,
                 heard=keep_recent_episodes(health.heard, self.at) | dict.fromkeys(keys, self.at),
             )
-        failures = 0 if self.is_final else health.failures + 1
-        return replace(
-            health,
-            failed_at=self.at,
-            error=self.error,
-            failures=failures,
-            dropped=health.dropped + self.is_final,
-        )
+        health = replace(health, failed_at=self.at, error=self.error)
+        if self.is_final:  # the next notification starts without a pause
+            return replace(health, failures=0, dropped=health.dropped + 1)
+        return replace(health, failures=health.failures + 1)
 
 
 @dataclass(frozen=True)
@@ -161,6 +161,7 @@ class NotificationReceiver:
     created_with: str | None = None  # id of the token with which it ends; None: the server's own
 
     def wants(self, notification: Notification) -> bool:
+        """Return whether a notification concerns this target's project and its chosen events."""
         concerns = self.project in (ALL_PROJECTS, notification.project, *notification.affected)
         return concerns and (not self.events or notification.event in self.events)
 
@@ -180,8 +181,11 @@ def url_problem(url: str) -> str | None:
         )
     if url_scheme(url) in WEBHOOKS:
         return None
-    for number, option in enumerate(re.split("[?&;]", url)[1:], 1):
-        if option and unquote(option.partition("=")[0]).lower() not in OPTIONS:
+    # Mail and chats go through Apprise, where some options read local files.
+    _, *options = re.split("[?&;]", url)
+    for number, option in enumerate(options, start=1):
+        name, _, _ = option.partition("=")
+        if option and unquote(name).lower() not in OPTIONS:
             return (
                 f"option {number} is not allowed; remove it, or write ? & ; "
                 f"in a password as %3F %26 %3B. Allowed: {', '.join(OPTIONS)}"

@@ -46,21 +46,22 @@ AGENT_GB = 0.1  # for the holder's process
 STEPS_HELD = 2  # each may be as large as the job's own memory
 FULL_PERCENT = 85.0  # no new copy fills a node's memory beyond this
 MOST_COPIES = 16  # on one node; each takes a process and a share of the network
-# Nodes that a job shuns as holders; then the cause is probably its own, and each try costs it
-# snapshots.
+# After this many failed holders, a job tries no others. The cause is then probably its own, and
+# each try costs it snapshots.
 MOST_FAILED = 3
 MOST_WITHDRAWN = 8  # earlier holders that a job remembers
 MOST_SEARCHES = 100  # in one pass
 # A node with such a drawback counts as if it had so many more copies.
-SAME_RACK = 8
-CANNOT_TAKE_OVER = 4
+SAME_RACK_PENALTY = 8
+CANNOT_TAKE_OVER_PENALTY = 4
 
 
 @dataclass(slots=True)
 class _CopyAssignment:
-    """One job's copy during a pass.
+    """The working state of one job's copy during a pass.
 
-    ``report``: None if its coordinator is silent or ending. ``why_left``: its holder, in this pass.
+    ``report``: None if its coordinator is silent or ending. ``why_left``: why the copy has left its
+    holder in this pass; empty if it has not.
     """
 
     job: Job
@@ -71,10 +72,12 @@ class _CopyAssignment:
 
     @property
     def is_last_state(self) -> bool:
+        """Whether the current holder has the job's last good state."""
         return self.site.holder is not None and self.site.holder.node_id == self.site.last_state_on
 
     @property
     def trains(self) -> bool:
+        """Whether the job reports and trains, and depends on no holder for its last state."""
         return (
             self.report is not None
             and self.job.state is JobState.RUNNING
@@ -83,6 +86,7 @@ class _CopyAssignment:
 
     @property
     def is_too_large(self) -> bool:
+        """Whether the job asks for more memory than ``STEPS_HELD`` of its snapshots can take."""
         return (
             self.report is not None
             and self.report.copy_bytes > STEPS_HELD * self.attempt.memory_gb * 2**30
@@ -90,10 +94,12 @@ class _CopyAssignment:
 
     @property
     def lineup(self) -> list[NodePlace]:
+        """The job's active nodes; empty if its report does not name them."""
         indexes = (self.report.lineup if self.report else None) or ()
         return [place for place in self.attempt.nodes if place.index in indexes]
 
     def leave(self, why: str) -> None:
+        """Withdraw the copy from its holder. ``why`` completes a sentence about that node."""
         assert self.site.holder is not None
         self.why_left = f"node {self.site.holder.label} {why}"
         withdrawn = (*self.site.withdrawn, self.site.holder.node_id)[-MOST_WITHDRAWN:]
@@ -122,25 +128,29 @@ def assign_holders(
     if not copies:
         return {}
     nodes = {node.id: node for node in world.nodes}
-    spare_gb = _count_unreserved(steps, world, placed)
-    held = defaultdict(list)
+    spare_gb = _compute_unreserved_gb(steps, world, placed)
+    # Withdraw copies from nodes that have a fault or need their memory.
+    copies_by_holder = defaultdict(list)
     for copy in copies:
-        why = _find_fault(copy, nodes, world)
-        if why:
-            copy.leave(why)
+        fault = _find_holder_fault(copy, nodes, world)
+        if fault:
+            copy.leave(fault)
         elif copy.site.holder:
-            held[copy.site.holder.node_id].append(copy)
-    for node_id in held.keys() & nodes.keys():
-        spare_gb[node_id] = _give_way(held[node_id], spare_gb[node_id], placed)
+            copies_by_holder[copy.site.holder.node_id].append(copy)
+    for node_id in copies_by_holder.keys() & nodes.keys():
+        spare_gb[node_id] = _withdraw_excess_copies(
+            copies_by_holder[node_id], spare_gb[node_id], placed
+        )
+    # Find a holder for each copy that is wanted but has none.
     seeking = [
         copy for copy in copies if not copy.site.holder and copy.site.memory_gb and copy.trains
     ]
     if seeking:
         candidates = _HolderCandidates(world, copies, spare_gb)
-        for copy in _take_turns(seeking, now):
+        for copy in _choose_searching_copies(seeking, now):
             candidates.appoint(copy)
     return {
-        copy.job.id: _record(steps[copy.job.id], copy, now)
+        copy.job.id: _add_copy_to_step(steps[copy.job.id], copy, now)
         for copy in copies
         if copy.site != copy.job.turn.copy
     }
@@ -153,21 +163,22 @@ def _find_copy(job: Job, attempt: Attempt, world: ClusterView) -> _CopyAssignmen
     """
     report = node_report(job, attempt, world)
     site = job.copy_site
-    if attempt.state is AttemptState.ENDED or not (site or (report and report.copy_bytes)):
+    wants_copy = report is not None and report.copy_bytes
+    if attempt.state is AttemptState.ENDED or not (site or wants_copy):
         return None
-    copy = _CopyAssignment(job, attempt, report, site or CopySite(attempt.number, 0.0))
+    copy = _CopyAssignment(job, attempt, report, site or CopySite(attempt.number, memory_gb=0.0))
     last_state_on = _find_last_state(attempt, copy.site, world)
     if last_state_on != copy.site.last_state_on:
         copy.site = replace(copy.site, last_state_on=last_state_on)
     if report is None or not copy.trains:
         return copy if site else None
-    if copy.site.withdrawn and job.has_copy:
+    if copy.site.withdrawn and job.has_copy:  # the new holder has a step, so forget the old ones
         copy.site = replace(copy.site, withdrawn=())
     # Rounded, so that it seldom changes.
     memory_gb = math.ceil(10 * (report.copy_bytes / 2**30 + AGENT_GB)) / 10
     is_acknowledged = copy.site.holder is not None and report.copy_holder == copy.site.holder
     if not report.copy_bytes:
-        copy.site = CopySite(attempt.number, 0.0)
+        copy.site = CopySite(attempt.number, memory_gb=0.0)
     elif (memory_gb, is_acknowledged) != (copy.site.memory_gb, copy.site.is_acknowledged):
         copy.site = replace(copy.site, memory_gb=memory_gb, is_acknowledged=is_acknowledged)
     return copy
@@ -185,19 +196,22 @@ def _find_last_state(attempt: Attempt, site: CopySite, world: ClusterView) -> st
         or view.report.nodes is None
         or view.report.version < attempt.report_version
     ):
-        return site.last_state_on
-    named = view.report.nodes.last_state_on
-    holder = site.holder.node_id if site.holder else None
-    return named if named in (holder, *site.withdrawn, site.last_state_on) else None
+        return site.last_state_on  # without a current report, keep what is saved
+    reported_id = view.report.nodes.last_state_on
+    holder_id = site.holder.node_id if site.holder else None
+    own_holder_ids = (holder_id, *site.withdrawn, site.last_state_on)
+    return reported_id if reported_id in own_holder_ids else None
 
 
-def _count_unreserved(
+def _compute_unreserved_gb(
     steps: Mapping[str, JobUpdate], world: ClusterView, placed: Mapping[str, Sequence[str]]
 ) -> dict[str, float]:
     """Return the GiB of each node that neither our jobs nor other users of Ray have reserved."""
     reserved: dict[str, float] = defaultdict(float)
     for attempt in world.attempts.values():
-        for place in attempt.nodes if attempt.state is not AttemptState.ENDED else ():
+        if attempt.state is AttemptState.ENDED:
+            continue
+        for place in attempt.nodes:
             reserved[place.node_id] += attempt.memory_gb
     for job_id in placed.keys() & steps.keys():
         for node_id in placed[job_id]:
@@ -208,8 +222,10 @@ def _count_unreserved(
     }
 
 
-def _find_fault(copy: _CopyAssignment, nodes: Mapping[str, Node], world: ClusterView) -> str | None:
-    """Return why the holder's node can no longer keep the copy."""
+def _find_holder_fault(
+    copy: _CopyAssignment, nodes: Mapping[str, Node], world: ClusterView
+) -> str | None:
+    """Return why the holder's node can no longer keep the copy, or None if it can."""
     holder = copy.site.holder
     report = copy.report
     if holder is None or report is None:
@@ -218,13 +234,9 @@ def _find_fault(copy: _CopyAssignment, nodes: Mapping[str, Node], world: Cluster
     if node is None or node.state is not NodeState.READY:
         return "has left the cluster"
     if node.wish is not Wish.SCHEDULABLE:
-        return (
-            "has a fault"
-            if node.id in world.sick
-            else "is being drained"
-            if node.wish is Wish.DRAINING
-            else "is cordoned"
-        )
+        if node.id in world.sick:
+            return "has a fault"
+        return "is being drained" if node.wish is Wish.DRAINING else "is cordoned"
     if node.id in report.failed_holders:
         return "was short of memory, or did not respond"
     if not copy.trains:
@@ -234,32 +246,28 @@ def _find_fault(copy: _CopyAssignment, nodes: Mapping[str, Node], world: Cluster
     return "may not keep a copy of this size" if copy.is_too_large else None
 
 
-def _give_way(
+def _withdraw_excess_copies(
     copies: Sequence[_CopyAssignment], spare_gb: float, placed: Mapping[str, Sequence[str]]
 ) -> float:
-    """Withdraw those of one node's copies that no longer fit, and return the GiB that are left.
+    """Withdraw those of one node's copies that no longer fit into its ``spare_gb``.
 
-    Large ones go first, last states last.
+    Return the GiB that are left. Large copies go first, and last good states last. A job without
+    a report keeps its copy in any case.
     """
     left_gb = spare_gb - sum(copy.site.memory_gb for copy in copies)
     if left_gb >= 0:
         return left_gb
-    for copy in sorted(
-        copies,
-        key=lambda one: (
-            one.report is not None,
-            not one.is_last_state,
-            one.site.memory_gb,
-            one.job.id,
-        ),
-    ):
+
+    def rank_for_keeping(copy: _CopyAssignment) -> tuple[bool, bool, float, str]:
+        return copy.report is not None, not copy.is_last_state, copy.site.memory_gb, copy.job.id
+
+    for copy in sorted(copies, key=rank_for_keeping):
         assert copy.site.holder is not None
         needed_gb = copy.site.memory_gb
-        if copy.site.holder.node_id in (
-            *(place.node_id for place in copy.attempt.nodes),
-            *placed.get(copy.job.id, ()),
-        ):
-            # The job's own spare or replacement.
+        job_node_ids = [place.node_id for place in copy.attempt.nodes]
+        job_node_ids += placed.get(copy.job.id, ())
+        if copy.site.holder.node_id in job_node_ids:
+            # This is the job's own spare or replacement, where it has reserved memory already.
             needed_gb = max(0.0, needed_gb - copy.attempt.memory_gb) if copy.trains else 0.0
         if needed_gb <= spare_gb + ROUNDING or copy.report is None:
             spare_gb = max(0.0, spare_gb - needed_gb)
@@ -268,9 +276,13 @@ def _give_way(
     return spare_gb
 
 
-def _take_turns(seeking: Sequence[_CopyAssignment], now: float) -> list[_CopyAssignment]:
-    """Return those that search in this pass: first the new ones, then each second others of those
-    that have found nothing.
+def _choose_searching_copies(
+    seeking: Sequence[_CopyAssignment], now: float
+) -> list[_CopyAssignment]:
+    """Return the copies that may search for a holder in this pass, at most ``MOST_SEARCHES``.
+
+    New ones go first. Those that have found nothing before take turns: their starting point moves
+    on with the clock.
     """
     new = [copy for copy in seeking if copy.site.obstacle is None]
     refused = [copy for copy in seeking if copy.site.obstacle is not None]
@@ -279,7 +291,12 @@ def _take_turns(seeking: Sequence[_CopyAssignment], now: float) -> list[_CopyAss
 
 
 class _HolderCandidates:
-    """The nodes that take jobs, as arrays in the order of their pool."""
+    """The nodes that could hold copies, and what they have left.
+
+    Each array has one value per node, in the order of the pool. ``_spare_gb`` is the memory that
+    nothing has reserved. ``_unused_gb`` is what copies may take until the measured use reaches
+    ``FULL_PERCENT``.
+    """
 
     def __init__(
         self, world: ClusterView, copies: Sequence[_CopyAssignment], spare_gb: Mapping[str, float]
@@ -292,111 +309,109 @@ class _HolderCandidates:
         self._world = world
         self._addresses = {node.id: node.address for node in world.nodes or ()}
         # Ray's view of the free capacity is enough for a preference.
-        self._pool = NodePool(list_node_capacities(usable.values(), (), {}))
+        self._pool = NodePool(list_node_capacities(usable.values(), attempts=(), groups={}))
         nodes = [usable[node.id] for node in self._pool.nodes]
         counts = Counter(copy.site.holder.node_id for copy in copies if copy.site.holder)
-        unused_gb = {
-            node.id: node.memory_gb
-            * (FULL_PERCENT - world.memory_percent.get(node.name, 0.0))
-            / 100
-            for node in nodes
-        }
+        unused_gb = {}
+        for node in nodes:
+            unused_percent = FULL_PERCENT - world.memory_percent.get(node.name, 0.0)
+            unused_gb[node.id] = node.memory_gb * unused_percent / 100
         for copy in copies:
-            # The monitor cannot see it yet.
+            # The node's monitor cannot measure a copy that has not arrived yet.
             if copy.site.holder and copy.site.holder.node_id in unused_gb and not copy.job.has_copy:
                 unused_gb[copy.site.holder.node_id] -= copy.site.memory_gb
-        self._checked = ~self._pool.mask(world.in_check)
+        self._not_in_check = ~self._pool.mask(world.in_check)
         self._machines = np.array([node.name for node in nodes], str)
         self._racks = np.array([node.labels.get("rack", "") for node in nodes], str)
-        self._counts = np.array([counts[node.id] for node in nodes], int)
+        self._copy_counts = np.array([counts[node.id] for node in nodes], int)
         self._spare_gb = np.array([spare_gb[node.id] for node in nodes], float)
         self._unused_gb = np.array([unused_gb[node.id] for node in nodes], float)
 
     def appoint(self, copy: _CopyAssignment) -> None:
         """Give the copy a holder, or the reason why it has none."""
-        choice = CopyObstacle.TOO_LARGE if copy.is_too_large else self._choose(copy)
+        choice = CopyObstacle.TOO_LARGE if copy.is_too_large else self._choose_holder(copy)
         if isinstance(choice, CopyObstacle):
-            copy.site = (
-                copy.site if choice is copy.site.obstacle else replace(copy.site, obstacle=choice)
-            )
+            if choice is not copy.site.obstacle:
+                copy.site = replace(copy.site, obstacle=choice)
             return
-        self._counts[choice] += 1
-        self._spare_gb[choice] -= copy.site.memory_gb
-        self._unused_gb[choice] -= copy.site.memory_gb
-        (holder,) = self._pool.places(
-            [self._pool.nodes[choice].id], copy.job.spec.resources.nodes + copy.attempt.nodes_added
-        )
-        shares_machine = self._addresses[holder.node_id] == self._addresses.get(
-            copy.lineup[0].node_id
-        )
+        column = choice
+        self._copy_counts[column] += 1
+        self._spare_gb[column] -= copy.site.memory_gb
+        self._unused_gb[column] -= copy.site.memory_gb
+        # Like any node that joins an attempt, a holder gets the next unused index.
+        next_index = copy.job.spec.resources.nodes + copy.attempt.nodes_added
+        (holder,) = self._pool.places([self._pool.nodes[column].id], next_index)
+        training_address = self._addresses.get(copy.lineup[0].node_id)
+        shares_machine = self._addresses[holder.node_id] == training_address
         copy.site = replace(copy.site, holder=holder, obstacle=None, shares_machine=shares_machine)
         copy.attempt = replace(copy.attempt, nodes_added=copy.attempt.nodes_added + 1)
 
-    def _choose(self, copy: _CopyAssignment) -> int | CopyObstacle:
-        """Return the column of the best node.
+    def _choose_holder(self, copy: _CopyAssignment) -> int | CopyObstacle:
+        """Return the array index of the best holder for a copy, or why no node can hold it.
 
-        Labels may say where a job's data can go, but a copy needs no GPU of any type.
+        The best has the fewest copies, penalties included, and then the most memory available.
         """
         if copy.report is None or len(copy.lineup) != 1 or not self._pool.nodes:
             return CopyObstacle.NO_NODE
         pool = self._pool
-        own = copy.lineup[0]
+        (training_node,) = copy.lineup
         need = node_requirements(copy.job.spec.resources)
         barred = copy.report.shunned.union(self._world.barred.get(copy.job.project, ()))
+        # Labels may say where a job's data can go, but a copy needs no GPU of any type.
+        labels_only = NodeRequirements(
+            amounts=(), selector=NodeSelector(labels=need.selector.labels)
+        )
+        on_other_machine = self._machines != training_node.name
         allowed = (
-            pool.nodes_with_capacity(
-                NodeRequirements((), NodeSelector(labels=need.selector.labels)), barred
-            )
-            & self._checked
-            & (self._machines != own.name)
+            pool.nodes_with_capacity(labels_only, barred) & self._not_in_check & on_other_machine
         )
         if not allowed.any():
             return CopyObstacle.NO_NODE
-        spares = pool.mask(place.node_id for place in copy.attempt.nodes)
-        available_gb = np.minimum(self._spare_gb + spares * copy.attempt.memory_gb, self._unused_gb)
-        fitting = (
-            allowed
-            & (available_gb + ROUNDING >= copy.site.memory_gb)
-            & (self._counts < MOST_COPIES)
-        )
+        # On one of the job's spares, the copy may use the memory that the job has reserved.
+        job_nodes = pool.mask(place.node_id for place in copy.attempt.nodes)
+        reserved_for_job_gb = np.where(job_nodes, copy.attempt.memory_gb, 0.0)
+        available_gb = np.minimum(self._spare_gb + reserved_for_job_gb, self._unused_gb)
+        has_memory = available_gb + ROUNDING >= copy.site.memory_gb
+        fitting = allowed & has_memory & (self._copy_counts < MOST_COPIES)
         if not fitting.any():
             return CopyObstacle.NO_MEMORY
         failed = fitting & pool.mask(copy.report.failed_holders)
         columns = np.flatnonzero(fitting & ~failed)
         if not len(columns) or failed.sum() >= MOST_FAILED:
             return CopyObstacle.FAILED
+        can_take_over = job_nodes | pool.nodes_with_capacity(need)
         load = (
-            self._counts
-            + SAME_RACK * (self._racks == own.rack)
-            + CANNOT_TAKE_OVER * ~(spares | pool.nodes_with_capacity(need))
+            self._copy_counts
+            + np.where(self._racks == training_node.rack, SAME_RACK_PENALTY, 0)
+            + np.where(can_take_over, 0, CANNOT_TAKE_OVER_PENALTY)
         )
-        best = columns[load[columns] == load[columns].min()]
-        return int(best[available_gb[best].argmax()])
+        least_loaded = columns[load[columns] == load[columns].min()]
+        return int(least_loaded[available_gb[least_loaded].argmax()])
 
 
-def _record(step: JobUpdate, copy: _CopyAssignment, now: float) -> JobUpdate:
-    job = replace(
-        copy.job, turn=replace(copy.job.turn, copy=copy.site if copy.site.memory_gb else None)
-    )
+def _add_copy_to_step(step: JobUpdate, copy: _CopyAssignment, now: float) -> JobUpdate:
+    """Return the job's step with its changed copy site, and an event if users should know."""
+    site = copy.site if copy.site.memory_gb else None  # a size of 0 means that it wants no copy
+    job = replace(copy.job, turn=replace(copy.job.turn, copy=site))
+    events = step.events
     text = _describe_change(copy)
-    events = (
-        (JobEvent(job.id, now, str(EventReason.NODES_CHANGING), text, attempt=copy.attempt.number),)
-        if text
-        else ()
-    )
-    return replace(step, job=job, attempt=copy.attempt, events=step.events + events, changed=True)
+    if text:
+        reason = str(EventReason.NODES_CHANGING)
+        events += (JobEvent(job.id, now, reason, text, attempt=copy.attempt.number),)
+    return replace(step, job=job, attempt=copy.attempt, events=events, changed=True)
 
 
 def _describe_change(copy: _CopyAssignment) -> str | None:
-    """The first holder is routine, and so is the lack of one on a single machine."""
+    """Return the event message for a change of the copy, or None if the change is routine.
+
+    The first holder is routine, and so is the lack of one on a single machine.
+    """
     holder = copy.site.holder
     before = copy.job.copy_site
     if not copy.why_left:
-        return (
-            f"node {holder.label} gets a copy of the job's newest snapshot"
-            if holder and before and not before.holder
-            else None
-        )
+        if holder and before and not before.holder:  # it has had to do without one
+            return f"node {holder.label} gets a copy of the job's newest snapshot"
+        return None
     if holder:
         return (
             f"{copy.why_left}, so the copy of the job's newest snapshot moves to node "

@@ -20,12 +20,14 @@ from orchestrator.core.scheduling.pool import NodePool
 HORIZON_S = 10 * 365 * 86400.0  # a later end means that success.steps is not meant to be reached
 QUEUE_DEPTH = 100  # jobs further back get no estimate
 # A saved estimate stays until it is off by this share of the wait, and by this many seconds.
-DRIFT = 0.1
+DRIFT_SHARE = 0.1
 DRIFT_S = 5.0
 
 
 @dataclass(frozen=True, order=True)
 class _ExpectedVacancy:
+    """At the Unix time ``at``, a job is expected to end and free ``need`` on each of ``nodes``."""
+
     at: float
     need: NodeRequirements = field(compare=False)
     nodes: Sequence[str] = field(compare=False)
@@ -46,14 +48,17 @@ def steps_per_second(job: Job) -> float | None:
 
 
 def estimated_end(job: Job, now: float) -> float | None:
-    """Return when a running job will reach ``success.steps``, or its time limit if that comes
-    first.
+    """Return when a training job will reach ``success.steps`` or its time limit, in Unix seconds.
 
-    Unix seconds.
+    None if it is not training, or if the time for its steps is unknown.
     """
-    if not is_training(job) or (seconds := remaining_s(job)) is None:
+    if not is_training(job):
         return None
-    return min(now + seconds, run_deadline(job) or now + seconds)
+    seconds = remaining_s(job)
+    if seconds is None:
+        return None
+    done_at = now + seconds
+    return min(done_at, run_deadline(job) or done_at)
 
 
 def estimated_start(job: Job, now: float) -> float | None:
@@ -61,46 +66,45 @@ def estimated_start(job: Job, now: float) -> float | None:
 
     Unix seconds.
     """
-    at = job.estimated_start_at
-    return (
-        max(at, now)
-        if at is not None and at > now - DRIFT_S and job.reason == Reason.WAITING_FOR_ROOM
-        else None
-    )
+    saved = job.estimated_start_at
+    if saved is None or job.reason != Reason.WAITING_FOR_ROOM:
+        return None
+    return max(saved, now) if saved > now - DRIFT_S else None
 
 
 def estimate_starts(
     queue: Iterable[Job], running: Iterable[tuple[Job, Attempt]], pool: NodePool, now: float
 ) -> dict[str, float]:
-    """Return by id when the jobs of ``queue`` will start.
+    """Return by id when the jobs of ``queue`` will start, for those that have an estimate.
 
-    ``running``: the jobs that will keep their nodes. ``pool``: an outlook.
+    ``running``: the jobs that will keep their nodes. ``pool``: from ``NodePool.outlook``.
     """
-    vacancies = _vacancies(running, now)
+    vacancies = _list_vacancies(running, now)
+    if not vacancies:
+        return {}
+    queue = list(queue)
     starts = dict[str, float]()
-    queue = list(queue) if vacancies else []
-    for on_gpus in (True, False) if queue else ():  # the two kinds rarely wait for each other
-        first = list(
-            islice(
-                (job for job in queue if bool(job.spec.resources.gpus_per_node) is on_gpus),
-                QUEUE_DEPTH,
-            )
-        )
-        for nodes, rivals in _group_competing_jobs(first, pool):
-            ids = {job.id for job in rivals}
-            own = [vacancy for vacancy in vacancies if not nodes.isdisjoint(vacancy.nodes)]
-            starts |= _simulate_queue(
-                [job for job in first if job.id in ids], pool.snapshot(), own, now
-            )
+    for uses_gpus in (True, False):  # the two kinds rarely wait for each other
+        of_this_kind = (job for job in queue if bool(job.spec.resources.gpus_per_node) is uses_gpus)
+        queue_front = list(islice(of_this_kind, QUEUE_DEPTH))
+        for nodes, rivals in _group_competing_jobs(queue_front, pool):
+            rival_ids = {job.id for job in rivals}
+            rivals_in_order = [job for job in queue_front if job.id in rival_ids]
+            useful = [vacancy for vacancy in vacancies if not nodes.isdisjoint(vacancy.nodes)]
+            starts |= _simulate_queue(rivals_in_order, pool.snapshot(), useful, now)
     return starts
 
 
 def stabilize_estimate(job: Job, at: float, now: float) -> float:
-    """Return the job's saved estimate if ``at`` is close to it, so that it is not saved again in
-    each pass.
+    """Return the job's saved start estimate if the new one, ``at``, is close to it. Else ``at``.
+
+    So the estimate is not saved again in each pass.
     """
     saved = job.estimated_start_at
-    return saved if saved is not None and abs(saved - at) < max(DRIFT_S, DRIFT * (at - now)) else at
+    tolerance_s = max(DRIFT_S, DRIFT_SHARE * (at - now))
+    if saved is not None and abs(saved - at) < tolerance_s:
+        return saved
+    return at
 
 
 def _group_competing_jobs(queue: list[Job], pool: NodePool) -> list[tuple[set[str], list[Job]]]:
@@ -108,39 +112,41 @@ def _group_competing_jobs(queue: list[Job], pool: NodePool) -> list[tuple[set[st
 
     A job for A100s never waits for one for H100s.
     """
-    alike: dict[tuple[NodeRequirements, int], list[Job]] = {}
+    jobs_by_need: dict[tuple[NodeRequirements, int], list[Job]] = {}
     for job in queue:
-        alike.setdefault(
+        jobs_by_need.setdefault(
             (node_requirements(job.spec.resources), job.spec.resources.nodes), []
         ).append(job)
-    found: list[tuple[set[str], list[Job]]] = []
-    for (need, count), jobs in alike.items():
+    groups: list[tuple[set[str], list[Job]]] = []
+    for (need, count), jobs in jobs_by_need.items():
         nodes = pool.usable(need, count)
-        apart = []
-        for other_nodes, other_jobs in found:
+        # Merge these jobs with each earlier group that can use one of their nodes.
+        separate_groups = []
+        for other_nodes, other_jobs in groups:
             if nodes.isdisjoint(other_nodes):
-                apart.append((other_nodes, other_jobs))
+                separate_groups.append((other_nodes, other_jobs))
             else:
                 nodes |= other_nodes
                 jobs.extend(other_jobs)
-        found = [*apart, (nodes, jobs)]
-    return found
+        groups = [*separate_groups, (nodes, jobs)]
+    return groups
 
 
 def _simulate_queue(
     queue: list[Job], pool: NodePool, vacancies: list[_ExpectedVacancy], now: float
 ) -> dict[str, float]:
-    """Play the queue forward.
+    """Play the queue forward, and return by id when each job starts.
 
     A job whose end is unknown keeps its nodes, so the first job that needs them ends the estimates.
+    This changes ``pool`` and ``vacancies``, which must be a heap.
     """
     at = now
     starts = dict[str, float]()
     for job in queue:
-        need = node_requirements(job.spec.resources)
-        while (
-            nodes := pool.take(need, job.spec.resources.nodes, (), job.spec.resources.spare_nodes)
-        ) is None:
+        resources = job.spec.resources
+        need = node_requirements(resources)
+        # Let the next jobs end until this one fits.
+        while (nodes := pool.take(need, resources.nodes, spares=resources.spare_nodes)) is None:
             if not vacancies:
                 return starts
             vacancy = heapq.heappop(vacancies)
@@ -155,24 +161,26 @@ def _simulate_queue(
 
 def _end_if_started(job: Job, at: float) -> float | None:
     """Return when a waiting job reaches its steps or its time limit, if it starts at ``at``."""
-    ends = [
-        at + seconds
-        for seconds in (remaining_s(job), job.spec.timeouts.run_s)
-        if seconds is not None
-    ]
-    return min(filter(None, (*ends, run_deadline(job))), default=None)
+    durations_s = (remaining_s(job), job.spec.timeouts.run_s)
+    ends: list[float | None] = [at + seconds for seconds in durations_s if seconds is not None]
+    ends.append(run_deadline(job))  # only a job that has run before has one
+    return min((end for end in ends if end), default=None)
 
 
 def expected_end(job: Job, now: float) -> float | None:
-    """Like ``estimated_end``, or else the job's time limit."""
-    return (estimated_end(job, now) or run_deadline(job)) if job.state is JobState.RUNNING else None
+    """Return a running job's estimated end, or else its time limit; None if it has neither."""
+    if job.state is not JobState.RUNNING:
+        return None
+    return estimated_end(job, now) or run_deadline(job)
 
 
-def _vacancies(running: Iterable[tuple[Job, Attempt]], now: float) -> list[_ExpectedVacancy]:
-    return sorted(
-        _ExpectedVacancy(
-            at, node_requirements(job.spec.resources), [place.node_id for place in attempt.nodes]
-        )
-        for job, attempt in running
-        if (at := expected_end(job, now)) is not None
-    )
+def _list_vacancies(running: Iterable[tuple[Job, Attempt]], now: float) -> list[_ExpectedVacancy]:
+    """Return when the jobs with an expected end will free their nodes, the earliest first."""
+    vacancies = []
+    for job, attempt in running:
+        ends_at = expected_end(job, now)
+        if ends_at is not None:
+            need = node_requirements(job.spec.resources)
+            node_ids = [place.node_id for place in attempt.nodes]
+            vacancies.append(_ExpectedVacancy(ends_at, need, node_ids))
+    return sorted(vacancies)

@@ -1,7 +1,8 @@
 """Gives running jobs the nodes that the scheduler chose for them, and tells their coordinators
 which nodes to leave.
 
-PURE.
+PURE. A ``Grant`` is the server's message to a coordinator about its nodes. The coordinator
+acknowledges it by repeating it in its ``NodeReport``.
 
 Invariants
 - A node is saved with the attempt before its coordinator hears of it. It stays there until the
@@ -23,14 +24,14 @@ from orchestrator.core.lifecycle.preemptibility import asks_again_at
 from orchestrator.core.lifecycle.trial_moves import find_unwanted_node
 from orchestrator.core.model.claims import EvictionKind, PlannedEviction
 from orchestrator.core.model.entities import Attempt, ClusterView, Job, JobEvent, Node, Wish
-from orchestrator.core.model.holds import find_hold
+from orchestrator.core.model.holds import JobHold, find_hold
 from orchestrator.core.placement.queue import QueueDecision
 from orchestrator.core.placement.requests import can_vacate, node_report, unacknowledged_nodes
 from orchestrator.core.scheduling.explanations import describe_victims
 from workers.contract.messages import Grant, NodeReport, Vacate
 
 MOVE_S = 300.0  # a victim that has neither moved nor shrunk by then saves and waits instead
-DEADLINE_MARGIN_S = 10.0  # besides two saves and three steps
+DEADLINE_MARGIN_S = 10.0  # a job leaves this early, plus the time of two saves and three steps
 # This close to a deadline, a job does not wait for a replacement that is not even granted.
 HOPELESS_S = 150.0
 
@@ -42,65 +43,55 @@ def grant_nodes(
     now: float,
     roots: StorageLayout,
 ) -> dict[str, JobUpdate]:
-    """Return by job id the steps of running jobs that get new nodes, a claim, or actions that tell
-    their coordinators.
+    """Apply the schedule to the running jobs, and return by job id the steps that change.
+
+    Such a step saves new nodes or a claim, or sends a new grant to the job's coordinator.
     """
     if world.nodes is None:
         return {}
     nodes = {node.id: node for node in world.nodes}
     evictions = _find_due_evictions(decided, now)
-    granted = dict[str, JobUpdate]()
-    closing = {
+    changed_steps = dict[str, JobUpdate]()
+    closing_node_ids = {
         node.id
         for node in world.nodes
         if node.wish is not Wish.SCHEDULABLE or node.deadline is not None
     }.union(world.sick)
-    scheduled = {*decided.claims, *(decided.schedule.placed if decided.schedule else ())}
-    for job_id, before in steps.items():
-        report = node_report(before.job, before.attempt, world)
+    scheduled_job_ids = set(decided.claims)
+    if decided.schedule:
+        scheduled_job_ids.update(decided.schedule.placed)
+    for job_id, step in steps.items():
+        report = node_report(step.job, step.attempt, world)
         if report is None:
             continue
-        step = before
-        if job_id in scheduled or before.job.turn.claim is not None:
-            step = granted[job_id] = _with_claim(_with_nodes(before, decided, now), decided, now)
-        assert step.attempt is not None
-        held = find_hold(step.job, world.sets, world.rules.projects, now)
-        if (
-            not held
-            and job_id not in evictions
-            and _is_undisturbed(step.job, step.attempt, report, closing)
-        ):
+        if job_id in scheduled_job_ids or step.job.turn.claim is not None:
+            step = _with_claim(_with_new_nodes(step, decided, now), decided, now)
+            changed_steps[job_id] = step
+        job = step.job
+        attempt = step.attempt
+        assert attempt is not None
+        hold = find_hold(job, world.sets, world.rules.projects, now)
+        must_leave = hold or job_id in evictions
+        if not must_leave and _is_undisturbed(job, attempt, report, closing_node_ids):
             continue
-        grant = _grant(step.attempt, report, nodes, world.sick)
-        site = step.job.copy_site
-        copy_holder = site.holder if site else None
         grant = replace(
-            grant, unwanted=find_unwanted_node(step.job, step.attempt, now), copy_holder=copy_holder
+            _build_base_grant(attempt, report, nodes, world.sick),
+            unwanted=find_unwanted_node(job, attempt, now),
+            copy_holder=job.copy_site.holder if job.copy_site else None,
         )
         if job_id in evictions:
-            grant = _apply_eviction(grant, step.attempt, *evictions[job_id], now)
-        if held and can_vacate(before.job, world):
-            # Without a request in between, a job that could not save would never try again.
-            grant = replace(
-                grant,
-                vacate=None
-                if now < asks_again_at(step.job.turn)
-                else Vacate(held.why, whole=True, urgent=True),
-            )
-        if (
-            can_vacate(before.job, world)
-            and (late := _before_deadline(step.job, step.attempt, report, nodes, now)) is not None
-        ):
-            grant = replace(grant, vacate=late)
-        if grant != _echoed_grant(report):
-            granted[job_id] = replace(
-                step,
-                actions=(
-                    *step.actions,
-                    GrantNodes(build_group_spec(step.job, step.attempt, roots), grant),
-                ),
-            )
-    return granted
+            eviction, claimant = evictions[job_id]
+            grant = _apply_eviction(grant, attempt, eviction, claimant, now)
+        if can_vacate(job, world):
+            if hold:
+                grant = replace(grant, vacate=_vacate_for_hold(job, hold, now))
+            for_deadline = _vacate_before_deadline(job, attempt, report, nodes, now)
+            if for_deadline is not None:
+                grant = replace(grant, vacate=for_deadline)
+        if grant != _acknowledged_grant(report):
+            action = GrantNodes(build_group_spec(job, attempt, roots), grant)
+            changed_steps[job_id] = replace(step, actions=(*step.actions, action))
+    return changed_steps
 
 
 def with_claim_event(step: JobUpdate, before: Job, decided: QueueDecision, now: float) -> JobUpdate:
@@ -115,32 +106,30 @@ def with_claim_event(step: JobUpdate, before: Job, decided: QueueDecision, now: 
 
 
 def _with_claim(step: JobUpdate, decided: QueueDecision, now: float) -> JobUpdate:
+    """Return the step with the job's claim from this pass, or without the one that has ended."""
     claim = decided.claims.get(step.job.id)
-    claim = claim if claim is not None and claim.evictions else None
+    if claim is not None and not claim.evictions:  # only a claim with victims is saved
+        claim = None
     if claim == step.job.turn.claim:
         return step
-    return with_claim_event(
-        replace(
-            step, job=replace(step.job, turn=replace(step.job.turn, claim=claim)), changed=True
-        ),
-        step.job,
-        decided,
-        now,
-    )
+    job = replace(step.job, turn=replace(step.job.turn, claim=claim))
+    new_step = replace(step, job=job, changed=True)
+    return with_claim_event(new_step, before=step.job, decided=decided, now=now)
 
 
-def _with_nodes(step: JobUpdate, decided: QueueDecision, now: float) -> JobUpdate:
+def _with_new_nodes(step: JobUpdate, decided: QueueDecision, now: float) -> JobUpdate:
+    """Return the step with the nodes that the scheduler has just given the running job, if any."""
     job = step.job
     attempt = step.attempt
     if decided.schedule is None or attempt is None or job.id not in decided.schedule.placed:
         return step
-    new = decided.schedule.pool.places(
-        decided.schedule.placed[job.id], job.spec.resources.nodes + attempt.nodes_added
-    )
-    text = f"the job was granted more nodes; warming up {', '.join(p.label for p in new)}"
+    next_index = job.spec.resources.nodes + attempt.nodes_added  # an index is never used twice
+    new_places = decided.schedule.pool.places(decided.schedule.placed[job.id], next_index)
+    names = ", ".join(place.label for place in new_places)
+    text = f"the job was granted more nodes; warming up {names}"
     event = JobEvent(job.id, now, str(EventReason.NODES_CHANGING), text, attempt=attempt.number)
     attempt = replace(
-        attempt, nodes=attempt.nodes + new, nodes_added=attempt.nodes_added + len(new)
+        attempt, nodes=attempt.nodes + new_places, nodes_added=attempt.nodes_added + len(new_places)
     )
     return replace(step, attempt=attempt, events=(*step.events, event), changed=True)
 
@@ -148,46 +137,47 @@ def _with_nodes(step: JobUpdate, decided: QueueDecision, now: float) -> JobUpdat
 def _find_due_evictions(
     decided: QueueDecision, now: float
 ) -> dict[str, tuple[PlannedEviction, Job]]:
-    """Return by victim the evictions of saved claims that are due, each with the job that
-    claims.
-    """
-    claims = (
-        (decided.jobs[job_id], claim)
-        for job_id, claim in decided.claims.items()
-        if claim.binds and claim.due_at <= now
-    )
-    return {
-        eviction.job_id: (eviction, job)
-        for job, claim in claims
-        if claim == job.turn.claim
-        for eviction in claim.evictions
-    }
+    """Return the evictions that are due by the victim's id, each with the job that claims."""
+    due = {}
+    for job_id, claim in decided.claims.items():
+        if not claim.binds or claim.due_at > now:
+            continue
+        claimant = decided.jobs[job_id]
+        if claim == claimant.turn.claim:  # a victim hears of a claim only after it was saved
+            for eviction in claim.evictions:
+                due[eviction.job_id] = eviction, claimant
+    return due
 
 
 def _is_undisturbed(
     job: Job, attempt: Attempt, report: NodeReport, closing: Collection[str]
 ) -> bool:
-    """Return whether neither the job's nodes nor an earlier request call for a grant, as for most
-    jobs in most passes.
+    """Return whether a job's nodes certainly call for no new grant, as in most passes.
+
+    ``closing``: the ids of the nodes that are cordoned, draining, faulty or about to go away.
     """
-    if (
-        report.draining
-        or report.sick
-        or report.vacate
-        or report.unwanted is not None
-        or job.turn.node_history.move
-    ):
+    # An earlier request may have to be withdrawn.
+    has_open_request = (
+        report.draining or report.sick or report.vacate or report.unwanted is not None
+    )
+    if has_open_request or job.turn.node_history.move:
         return False
-    if report.copy_holder != (site.holder if (site := job.copy_site) else None):
+    site = job.copy_site
+    if report.copy_holder != (site.holder if site else None):
         return False
+    # The coordinator must have heard of each node.
     return all(
         place.index < report.next_index and place.node_id not in closing for place in attempt.nodes
     )
 
 
-def _grant(
+def _build_base_grant(
     attempt: Attempt, report: NodeReport, nodes: Mapping[str, Node], sick: Mapping[str, str]
 ) -> Grant:
+    """Return the grant that follows from the attempt's nodes alone.
+
+    It has the new nodes, the draining and the faulty ones, and takes back spares on cordoned nodes.
+    """
     wishes = {
         place.index: nodes[place.node_id].wish for place in attempt.nodes if place.node_id in nodes
     }
@@ -199,7 +189,8 @@ def _grant(
     )
 
 
-def _echoed_grant(report: NodeReport) -> Grant:
+def _acknowledged_grant(report: NodeReport) -> Grant:
+    """Return the grant that the coordinator follows already, and so need not be sent."""
     return Grant(
         draining=report.draining,
         sick=report.sick,
@@ -212,53 +203,62 @@ def _echoed_grant(report: NodeReport) -> Grant:
 def _apply_eviction(
     grant: Grant, attempt: Attempt, eviction: PlannedEviction, claimant: Job, now: float
 ) -> Grant:
+    """Add to a victim's grant that it must leave nodes for the job ``claimant``.
+
+    It gives back spares, drains the nodes to move or shrink, or saves and ends as a whole.
+    """
     indexes = frozenset(place.index for place in attempt.nodes if place.node_id in eviction.nodes)
     if eviction.attempt != attempt.number or not indexes:
         return grant
     if eviction.remedy is EvictionKind.SPARE:
         return replace(grant, recalled=grant.recalled | indexes)
-    is_slow = claimant.turn.claim is not None and now - claimant.turn.claim.due_at > MOVE_S
+    takes_too_long = claimant.turn.claim is not None and now - claimant.turn.claim.due_at > MOVE_S
     vacate = Vacate(
         f"{claimant.id} of project {claimant.project} needs the room",
-        whole=eviction.remedy is EvictionKind.SUSPEND or is_slow,
+        whole=eviction.remedy is EvictionKind.SUSPEND or takes_too_long,
     )
     return replace(
         grant, vacate=vacate, draining=grant.draining if vacate.whole else grant.draining | indexes
     )
 
 
-def _before_deadline(
+def _vacate_for_hold(job: Job, hold: JobHold, now: float) -> Vacate | None:
+    """Return the request that a held job saves and ends; None for a while after it failed to."""
+    if now < asks_again_at(job.turn):
+        # Unless the request is withdrawn in between, the job would never try again.
+        return None
+    return Vacate(hold.why, whole=True, urgent=True)
+
+
+def _vacate_before_deadline(
     job: Job, attempt: Attempt, report: NodeReport, nodes: Mapping[str, Node], now: float
 ) -> Vacate | None:
     """Return the request to save and end, if a node goes away before the job can have moved."""
-    training = (
-        {rank.node_index for rank in attempt.ranks} or report.held - report.idle
-    ) - report.gone
-    ending = [
-        (nodes[p.node_id].deadline, p.label)
-        for p in attempt.nodes
-        if p.index in training and p.node_id in nodes
-    ]
-    deadline, name = min(((at, name) for at, name in ending if at is not None), default=(None, ""))
-    if deadline is None:
+    # Until ranks report, all nodes count as training except the spares.
+    active = {rank.node_index for rank in attempt.ranks} or (report.held - report.idle)
+    training_indexes = active - report.gone
+    deadlines = []
+    for place in attempt.nodes:
+        node = nodes.get(place.node_id)
+        if place.index in training_indexes and node is not None and node.deadline is not None:
+            deadlines.append((node.deadline, place.label))
+    if not deadlines:
         return None
+    deadline, name = min(deadlines)
     vacate = Vacate(
         f"node {name} goes away {datetime.fromtimestamp(deadline, UTC):%b %-d at %H:%M:%S} UTC",
         whole=True,
         urgent=True,
     )
-    needed_s = (
-        DEADLINE_MARGIN_S
-        + 2 * job.turn.save_s
-        + 3 * max((rank.step_seconds or 0.0 for rank in attempt.ranks), default=0.0)
-    )
-    lacking = report.missing - len(unacknowledged_nodes(attempt, report))
-    can_shrink = job.turn.elastic and job.spec.resources.nodes - lacking >= (
-        job.spec.resources.min_nodes or job.spec.resources.nodes
-    )
-    is_hopeless = lacking > 0 and not can_shrink and job.turn.claim is None
-    return (
-        vacate
-        if report.vacate == vacate or deadline - now <= needed_s + HOPELESS_S * is_hopeless
-        else None
-    )
+    step_s = max((rank.step_seconds or 0.0 for rank in attempt.ranks), default=0.0)
+    lead_time_s = DEADLINE_MARGIN_S + 2 * job.turn.save_s + 3 * step_s
+    resources = job.spec.resources
+    ungranted_nodes = report.missing - len(unacknowledged_nodes(attempt, report))
+    min_nodes = resources.min_nodes or resources.nodes
+    can_shrink = job.turn.elastic and resources.nodes - ungranted_nodes >= min_nodes
+    if ungranted_nodes > 0 and not can_shrink and job.turn.claim is None:
+        lead_time_s += HOPELESS_S  # no replacement is in sight, so leave earlier
+    is_already_asked = report.vacate == vacate
+    if is_already_asked or deadline - now <= lead_time_s:
+        return vacate
+    return None

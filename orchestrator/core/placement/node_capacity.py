@@ -33,16 +33,16 @@ def list_node_capacities(
         if attempt.state is AttemptState.ENDED:
             continue
         view = groups.get((attempt.job_id, attempt.number))
-        in_ray = view is not None and view.presence is GroupPresence.PRESENT
+        is_known_to_ray = view is not None and view.presence is GroupPresence.PRESENT
         for place in attempt.nodes:
-            reserved.setdefault(place.node_id, []).append((attempt, in_ray))
-    found = []
+            reserved.setdefault(place.node_id, []).append((attempt, is_known_to_ray))
+    capacities = []
     for node in sorted(nodes, key=lambda n: n.id):
         # A head may have no cores.
         if node.state is not NodeState.READY or node.wish is not Wish.SCHEDULABLE or node.cpus <= 0:
             continue
         free = _free_capacity(node, reserved.get(node.id, ()))
-        found.append(
+        capacities.append(
             NodeCapacity(
                 node.id,
                 make_capacity(node.cpus, node.gpus, node.memory_gb),
@@ -51,20 +51,22 @@ def list_node_capacities(
                 node.labels,
             )
         )
-    return found
+    return capacities
 
 
 def _free_capacity(node: Node, reserved: Iterable[tuple[Attempt, bool]]) -> Capacity:
-    ours: ResourceAmounts = node.cpus, node.gpus, node.memory_gb
-    rays = node.free_cpus, node.free_gpus, node.free_memory_gb
-    for attempt, in_ray in reserved:
-        ours = _subtract(ours, attempt)
-        rays = rays if in_ray else _subtract(rays, attempt)
-    return make_capacity(
-        max(0.0, min(ours[0], rays[0])),
-        max(0.0, min(ours[1], rays[1])),
-        max(0.0, min(ours[2], rays[2])),
-    )
+    """Return what is free on a node both by our own books and by Ray's.
+
+    ``reserved``: each attempt on the node, and whether Ray counts its group already.
+    """
+    free_for_us: ResourceAmounts = node.cpus, node.gpus, node.memory_gb
+    free_in_ray = node.free_cpus, node.free_gpus, node.free_memory_gb
+    for attempt, is_known_to_ray in reserved:
+        free_for_us = _subtract(free_for_us, attempt)
+        if not is_known_to_ray:
+            free_in_ray = _subtract(free_in_ray, attempt)
+    cpus, gpus, memory_gb = map(min, free_for_us, free_in_ray)
+    return make_capacity(max(0.0, cpus), max(0.0, gpus), max(0.0, memory_gb))
 
 
 def _subtract(amounts: ResourceAmounts, attempt: Attempt) -> ResourceAmounts:
@@ -74,6 +76,5 @@ def _subtract(amounts: ResourceAmounts, attempt: Attempt) -> ResourceAmounts:
 
 def idle_pool(nodes: Iterable[Node]) -> NodePool:
     """Return the ready nodes as if they had no jobs and no cordons."""
-    return NodePool(
-        list_node_capacities((replace(node, wish=Wish.SCHEDULABLE) for node in nodes), (), {})
-    )
+    uncordoned = (replace(node, wish=Wish.SCHEDULABLE) for node in nodes)
+    return NodePool(list_node_capacities(uncordoned, attempts=(), groups={}))

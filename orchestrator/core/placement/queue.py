@@ -31,7 +31,7 @@ OUTDATED = (
     "the cluster runs an older KeepStep than the server; "
     "an operator must run `keepstep down --save-jobs`, and upgrade its nodes"
 )
-KNOWN = (Reason.WAITING_FOR_ROOM, Reason.WAITING_FOR_NODES, Reason.WAITING_FOR_QUOTA)
+SCHEDULER_REASONS = (Reason.WAITING_FOR_ROOM, Reason.WAITING_FOR_NODES, Reason.WAITING_FOR_QUOTA)
 QueueResponses = dict[str, JobPlacement | WaitExplanation]  # by job id
 
 
@@ -56,8 +56,11 @@ class QueueDecision:
 def decide_queue(
     world: ClusterView, waiting: Iterable[Job], now: float, resting: RestingJobs | None = None
 ) -> QueueDecision:
-    """Decide about the ``waiting`` jobs, the ``resting`` ones in the queue, and the running jobs of
-    ``world`` that want more nodes.
+    """Schedule the queue, and return for each waiting job its nodes or why it must wait.
+
+    The scheduler sees the ``waiting`` jobs, the ``resting`` ones in the queue, and the running jobs
+    of ``world`` that want more nodes. A job that cannot start for another reason gets its answer
+    here.
     """
     resting = resting or RestingJobs()
     # A job must not get a second group while a stray one exists.
@@ -69,37 +72,37 @@ def decide_queue(
         for job in queue
         if job.id in world.locked
     }
-    pending = dict(resting.requests)
-    # Running jobs still get nodes, because these have their version.
+    requests = dict(resting.requests)
+    # An outdated cluster takes no new jobs. Running ones still get nodes, which have their version.
     if any(node.outdated for node in world.nodes or ()):
         answers |= dict.fromkeys(
-            (*pending, *(job.id for job in queue)),
+            (*requests, *(job.id for job in queue)),
             WaitExplanation(Reason.WAITING_FOR_NODES, OUTDATED),
         )
-        pending = {}
+        requests = {}
     queue = [job for job in queue if job.id not in answers]
     if world.nodes is None:  # keep a known reason, which says more than that Ray does not answer
-        silent = WaitExplanation(
+        no_answer = WaitExplanation(
             Reason.UNREACHABLE, "the cluster does not answer, so no job can start"
         )
-        queue += (jobs[job_id] for job_id in pending)
+        queue += (jobs[job_id] for job_id in requests)
         answers |= {
-            job.id: silent._replace(claim=job.turn.claim)
+            job.id: no_answer._replace(claim=job.turn.claim)
             for job in queue
-            if job.reason not in KNOWN
+            if job.reason not in SCHEDULER_REASONS
         }
-        return QueueDecision(_only_news(answers, resting), jobs=jobs)
-    returning = SnapshotAffinity(world, now)
-    answers |= returning.await_nodes(queue)
-    pending |= {
+        return QueueDecision(_keep_changed_answers(answers, resting), jobs=jobs)
+    affinity = SnapshotAffinity(world, now)
+    answers |= affinity.await_nodes(queue)
+    requests |= {
         job.id: build_waiting_request(job, world.attempts.get(job.id), world.rules, now)
         for job in queue
         if job.id not in answers
     }
-    decided = _run_scheduler(world, jobs, pending, returning, resting, now)
-    news = _only_news(answers, resting) | _only_news(decided.answers, resting)
+    decided = _run_scheduler(world, jobs, requests, affinity, resting, now)
+    news = _keep_changed_answers(answers, resting) | _keep_changed_answers(decided.answers, resting)
     news |= {
-        job_id: returning.arrange_nodes(job_id, answer)
+        job_id: affinity.arrange_nodes(job_id, answer)
         for job_id, answer in news.items()
         if isinstance(answer, JobPlacement)
     }
@@ -110,15 +113,20 @@ def _run_scheduler(
     world: ClusterView,
     jobs: dict[str, Job],
     pending: dict[str, PlacementRequest],
-    returning: SnapshotAffinity,
+    affinity: SnapshotAffinity,
     resting: RestingJobs,
     now: float,
 ) -> QueueDecision:
+    """Build the scheduler's input, run it, and turn its result into answers.
+
+    ``pending``: the requests of the waiting jobs, by job id. Running jobs that want more nodes add
+    theirs.
+    """
     nodes = {node.id: node for node in world.nodes or ()}
     running = [
-        (job, a)
+        (job, world.attempts[job.id])
         for job in world.jobs
-        if (a := world.attempts.get(job.id)) is not None and a.state is not AttemptState.ENDED
+        if job.id in world.attempts and world.attempts[job.id].state is not AttemptState.ENDED
     ]
     growing = [
         request
@@ -132,37 +140,48 @@ def _run_scheduler(
         replace(node, free_cpus=0) if node.id in world.in_check else node for node in nodes.values()
     )
     pool = NodePool(list_node_capacities(usable, world.attempts.values(), world.groups))
-    returning.hold_capacity(pool, asking=pending)
-    requests = returning.prefer_snapshot_nodes(pending.values())
+    affinity.hold_capacity(pool, asking=pending)
+    requests = affinity.prefer_snapshot_nodes(pending.values())
     if world.barred:
         requests = [_bar_suspect_nodes(request, world, pool) for request in requests]
-    known = {job_id: one.holder for job_id, one in resting.steady.items()}
+    cached_holders = {job_id: one.holder for job_id, one in resting.steady.items()}
     holders = [
-        known.get(job.id) or build_running_job(job, attempt, world, nodes, now)
+        cached_holders.get(job.id) or build_running_job(job, attempt, world, nodes, now)
         for job, attempt in running
     ]
-    types = {node.id: node.gpu_type or "" for node in nodes.values() if node.gpus}
+    gpu_types = {node.id: node.gpu_type or "" for node in nodes.values() if node.gpus}
     decided = schedule_jobs(
-        requests + growing, holders, pool, types, world.rules, now, world.warm_nodes
+        requests + growing, holders, pool, gpu_types, world.rules, now, world.warm_nodes
     )
     answers = explain_schedule(decided, jobs, pending, any_grows=bool(growing))
-    ending = [pair for pair, one in zip(running, holders, strict=True) if one.ends_at < math.inf]
-    answers |= _estimate(answers, decided, jobs, ending, now)
+    with_known_end = [
+        job_and_attempt
+        for job_and_attempt, holder in zip(running, holders, strict=True)
+        if holder.ends_at < math.inf
+    ]
+    answers |= _estimate_starts_for_answers(answers, decided, jobs, with_known_end, now)
     return QueueDecision(
-        name_closed_nodes(answers, requests, world), decided, jobs, compute_demand(decided, holders)
+        answers=name_closed_nodes(answers, requests, world),
+        schedule=decided,
+        jobs=jobs,
+        demand=compute_demand(decided, holders),
     )
 
 
-def _only_news(answers: QueueResponses, resting: RestingJobs) -> QueueResponses:
-    saved = resting.answers.get
-    return {job_id: answer for job_id, answer in answers.items() if answer != saved(job_id)}
+def _keep_changed_answers(answers: QueueResponses, resting: RestingJobs) -> QueueResponses:
+    """Drop the answers that equal what a resting job has saved already."""
+    get_saved_answer = resting.answers.get
+    return {
+        job_id: answer for job_id, answer in answers.items() if answer != get_saved_answer(job_id)
+    }
 
 
 def _bar_suspect_nodes(
     request: PlacementRequest, world: ClusterView, pool: NodePool
 ) -> PlacementRequest:
-    """Keep a new attempt off the nodes on which its project could not start jobs, unless it can run
-    nowhere else.
+    """Keep a new attempt off the nodes on which its project could not start jobs.
+
+    Leave the request as it is if the job could run nowhere else.
     """
     barred = world.barred.get(request.project)
     if barred and pool.nearest(request.need, request.fewest, barred):
@@ -173,37 +192,30 @@ def _bar_suspect_nodes(
 def with_newest_reports(world: ClusterView) -> ClusterView:
     """Return the world as if the groups' newest reports were saved.
 
-    The scheduler asks no job to make room whose report is not.
+    Otherwise the scheduler would not ask a job with an unsaved report to make room.
     """
-    views = (
-        (attempt, world.groups.get((attempt.job_id, attempt.number)))
-        for attempt in world.attempts.values()
-    )
-    newer = {
-        one.job_id: replace(one, report_version=view.report.version)
-        for one, view in views
-        if view and view.report
-    }
-    return replace(world, attempts=world.attempts | newer)
+    attempts = dict(world.attempts)
+    for attempt in world.attempts.values():
+        view = world.groups.get((attempt.job_id, attempt.number))
+        if view and view.report:
+            attempts[attempt.job_id] = replace(attempt, report_version=view.report.version)
+    return replace(world, attempts=attempts)
 
 
-def _estimate(
+def _estimate_starts_for_answers(
     answers: QueueResponses,
     decided: SchedulingResult,
     jobs: dict[str, Job],
     running: Sequence[tuple[Job, Attempt]],
     now: float,
 ) -> QueueResponses:
-    """Return the answers that get an estimated start."""
-    waiting = (
-        (job_id, answer)
-        for job_id, answer in answers.items()
-        if isinstance(answer, WaitExplanation)
-    )
+    """Return those of the answers that get an estimated start, with that estimate added."""
     queue = (
         jobs[job_id]
-        for job_id, answer in waiting
-        if answer.reason is Reason.WAITING_FOR_ROOM and answer.claim is None
+        for job_id, answer in answers.items()
+        if isinstance(answer, WaitExplanation)
+        and answer.reason is Reason.WAITING_FOR_ROOM
+        and answer.claim is None
     )
     victims = {eviction.job_id for claim in decided.claims.values() for eviction in claim.evictions}
     staying = (
@@ -211,21 +223,21 @@ def _estimate(
         for job, attempt in running
         if job.id not in victims and attempt.state is AttemptState.ACTIVE
     )
-    # After a placement, the next pass follows at once.
-    starts = (
-        {}
-        if any(job_id in answers for job_id in decided.placed)
-        else estimate_starts(queue, staying, decided.pool.outlook(), now)
-    )
+    starts: dict[str, float] = {}
+    # After a placement, the next pass follows at once and can make the estimates.
+    if not any(job_id in answers for job_id in decided.placed):
+        starts = estimate_starts(queue, staying, decided.pool.outlook(), now)
+    # A job with a claim starts when its slowest victim has saved.
     for job_id, claim in decided.claims.items():
         if job_id in answers and claim.evictions:
             save_s = max(
-                jobs[each.job_id].turn.save_s if each.job_id in jobs else 0.0
-                for each in claim.evictions
+                jobs[eviction.job_id].turn.save_s if eviction.job_id in jobs else 0.0
+                for eviction in claim.evictions
             )
             starts[job_id] = stabilize_estimate(jobs[job_id], max(now, claim.due_at + save_s), now)
-    return {
-        job_id: one._replace(estimated_start_at=at)
-        for job_id, at in starts.items()
-        if isinstance(one := answers[job_id], WaitExplanation)
-    }
+    estimated: QueueResponses = {}
+    for job_id, start_at in starts.items():
+        answer = answers[job_id]
+        if isinstance(answer, WaitExplanation):
+            estimated[job_id] = answer._replace(estimated_start_at=start_at)
+    return estimated

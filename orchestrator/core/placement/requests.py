@@ -19,7 +19,7 @@ from orchestrator.core.placement.estimates import expected_end
 from workers.contract.messages import VACATES_SINCE, NodePlace, NodeReport, Outcome
 from workers.policy.checkpoints.final_checkpoint import FINAL_SAVE_S
 
-NodesById = Mapping[str, Node]  # by id
+NodesById = Mapping[str, Node]
 
 
 def build_waiting_request(
@@ -29,7 +29,7 @@ def build_waiting_request(
     resources = job.spec.resources
     waited_s = job.waits.queued_s + max(0.0, now - waiting_since(job, attempt))
     return PlacementRequest(
-        **_standing(job, rules, waited_s, now),
+        **_build_workload_fields(job, rules, waited_s, now),
         need=node_requirements(resources),
         nodes=resources.nodes,
         fewest=min_nodes_to_start(job),
@@ -45,11 +45,14 @@ def standing_changes_at(
 ) -> float:
     """Return until when waiting changes neither a job's level nor whether it is overdue.
 
-    That is a second early, because of rounding.
+    That is a second early, because of rounding. It is infinite once the job is overdue.
     """
-    began_at = waiting_since(job, attempt) - job.waits.queued_s
-    moments = (began_at + rules.max_wait_s / 2, began_at + rules.max_wait_s)
-    return next((at - 1.0 for at in moments if now < at + 1.0), math.inf)
+    began_at = waiting_since(job, attempt) - job.waits.queued_s  # as if all its waits were one
+    # ``SchedulerConfig.level`` changes at half the longest wait, and at its end.
+    for change_at in (began_at + rules.max_wait_s / 2, began_at + rules.max_wait_s):
+        if now < change_at + 1.0:
+            return change_at - 1.0
+    return math.inf
 
 
 def min_nodes_to_start(job: Job) -> int:
@@ -59,32 +62,34 @@ def min_nodes_to_start(job: Job) -> int:
     all nodes.
     """
     resources = job.spec.resources
-    elastic = job.turn.elastic
-    return (
-        resources.min_nodes
-        if resources.min_nodes and (job.stored_step is None if elastic is None else elastic)
-        else resources.nodes
-    )
+    may_start_small = job.turn.elastic
+    if may_start_small is None:  # it has not trained yet
+        may_start_small = job.stored_step is None
+    if resources.min_nodes and may_start_small:
+        return resources.min_nodes
+    return resources.nodes
 
 
 def find_suspect_nodes(job: Job, attempt: Attempt | None) -> frozenset[str]:
-    """Return the nodes that may have caused the loss of the last attempt: the blamed one, or else
-    all if it never trained.
+    """Return the ids of the nodes that may have caused the loss of the last attempt.
+
+    That is the blamed node, or else all its nodes if it never trained.
     """
     if attempt is None or attempt.outcome is not Outcome.LOST:
         return frozenset()
     blamed = job.open_incidents[-1].blamed_node if job.open_incidents else None
     if blamed is not None:
         return frozenset({blamed})
-    return (
-        frozenset()
-        if attempt.started_at is not None
-        else frozenset(place.node_id for place in attempt.nodes)
-    )
+    if attempt.started_at is None:
+        return frozenset(place.node_id for place in attempt.nodes)
+    return frozenset()
 
 
 def node_report(job: Job, attempt: Attempt | None, world: ClusterView) -> NodeReport | None:
-    """Return the newest report of an attempt that should keep running."""
+    """Return what an active attempt's coordinator reports about its nodes.
+
+    None unless it has answered with the same version of its report that the attempt has recorded.
+    """
     view = world.groups.get((job.id, job.attempt))
     if (
         view is None
@@ -97,52 +102,57 @@ def node_report(job: Job, attempt: Attempt | None, world: ClusterView) -> NodeRe
 
 
 def can_vacate(job: Job, world: ClusterView) -> bool:
-    """Return whether the job's coordinator is new enough to read such a request."""
+    """Return whether the job's coordinator is new enough to understand a ``Vacate`` request."""
     view = world.groups.get((job.id, job.attempt))
     return view is not None and view.report is not None and view.report.schema >= VACATES_SINCE
 
 
 def unacknowledged_nodes(attempt: Attempt, report: NodeReport) -> tuple[NodePlace, ...]:
+    """Return the nodes that the attempt was granted, but that its coordinator has not heard of."""
     return tuple(place for place in attempt.nodes if place.index >= report.next_index)
 
 
 def build_running_request(
     job: Job, attempt: Attempt, world: ClusterView, nodes: NodesById, now: float
 ) -> PlacementRequest | None:
-    """Return the request of a job that lacks nodes, or else spares.
+    """Return the request of a running job for more nodes, or None if it wants none.
 
-    New nodes must agree with the old ones, just as at its start.
+    It asks first for replacements, then for the rest of its full size, then for spares. New nodes
+    must agree with the old ones in their labels, just as at its start.
     """
     report = node_report(job, attempt, world)
     if report is None or not report.wanted:
         return None
-    coming = len(unacknowledged_nodes(attempt, report))
-    missing = report.missing - coming
-    wanted = report.wanted - coming
+    already_granted = len(unacknowledged_nodes(attempt, report))
+    missing = report.missing - already_granted
+    wanted = report.wanted - already_granted  # includes spares
     if wanted <= 0:
         return None
-    never_had = (
-        job.spec.resources.nodes - len({rank.node_index for rank in attempt.ranks})
-        if attempt.ranks
-        else 0
-    )
-    # Only these may pass quota and limit.
-    to_replace = missing - never_had if report.gone or report.draining else 0
+    to_replace = _count_replacements(job, attempt, report, missing)
+    if to_replace > 0:
+        count = to_replace
+    elif missing > 0:
+        count = missing
+    else:
+        count = wanted
     need = node_requirements(job.spec.resources)
-    labels = _labels(attempt, nodes)
-    may_mix = need.selector.gpu_types and GPU_TYPE not in need.selector.same
-    own_types = {get_label(one, GPU_TYPE) for one in labels}
-    of_other_types = {
-        node.id
-        for node in nodes.values()
-        if may_mix and get_label(node.labels, GPU_TYPE) not in own_types
-    }
+    labels = _list_node_labels(attempt, nodes)
+    # Even a job that may mix GPU types prefers those that it has.
+    of_other_types = set()
+    if need.selector.gpu_types and GPU_TYPE not in need.selector.same:
+        current_types = {get_label(one, GPU_TYPE) for one in labels}
+        of_other_types = {
+            node.id
+            for node in nodes.values()
+            if get_label(node.labels, GPU_TYPE) not in current_types
+        }
     return PlacementRequest(
-        **_standing(job, world.rules, job.waits.queued_s, now),
+        **_build_workload_fields(job, world.rules, job.waits.queued_s, now),
         need=need.on(need.selector.beside(labels)),
-        nodes=next(count for count in (to_replace, missing, wanted) if count > 0),
+        nodes=count,
         barred=report.shunned | {place.node_id for place in attempt.nodes},
         avoided=job.turn.node_history.avoided | of_other_types,
+        # The copy holder is preferred only if it has the job's last good state.
         preferred=_prefer_copy_holder(job, world, nodes) & {report.last_state_on},
         machines=tuple(
             place.name
@@ -156,17 +166,36 @@ def build_running_request(
     )
 
 
-def _prefer_copy_holder(job: Job, world: ClusterView, nodes: NodesById) -> frozenset[str]:
-    """There, the state need not cross the network.
+def _count_replacements(job: Job, attempt: Attempt, report: NodeReport, missing: int) -> int:
+    """Return how many of the ``missing`` nodes take the place of lost or draining ones.
 
-    That is worth neither a cold start nor a shortage of memory.
+    Only these may pass quota and limit. The others would let a job grow that runs below full size.
+    """
+    if not report.gone and not report.draining:
+        return 0
+    if not attempt.ranks:
+        return missing
+    current_size = len({rank.node_index for rank in attempt.ranks})
+    below_full_size = job.spec.resources.nodes - current_size
+    return missing - below_full_size
+
+
+def _prefer_copy_holder(job: Job, world: ClusterView, nodes: NodesById) -> frozenset[str]:
+    """Return a set with the id of the job's copy holder if that is a good replacement; else empty.
+
+    On that node, the state need not cross the network. That is worth neither a cold start nor a
+    shortage of memory.
     """
     site = job.copy_site
-    warm = world.warm_nodes.get(job.id)
-    if site is None or site.holder is None or (node := nodes.get(site.holder.node_id)) is None:
+    if site is None or site.holder is None or site.holder.node_id not in nodes:
         return frozenset()
+    node = nodes[site.holder.node_id]
     has_memory = node.free_memory_gb >= job.spec.resources.memory_gb + site.memory_gb
-    return frozenset({node.id} if has_memory and (not warm or node.id in warm) else ())
+    warm_nodes = world.warm_nodes.get(job.id)
+    only_others_are_warm = warm_nodes and node.id not in warm_nodes
+    if has_memory and not only_others_are_warm:
+        return frozenset({node.id})
+    return frozenset()
 
 
 def build_running_job(
@@ -174,17 +203,18 @@ def build_running_job(
 ) -> RunningJob:
     """Return what the scheduler knows about an attempt that has not ended.
 
-    Nodes that it must replace do not count.
+    The nodes that it must replace do not count as its own. See ``RunningJob`` for the fields.
     """
     report = node_report(job, attempt, world)
     turn = job.turn
-    gone, idle = (report.gone, report.idle) if report else ((), ())
-    held = [
-        p
-        for p in attempt.nodes
-        if p.node_id in nodes and nodes[p.node_id].wish is not Wish.DRAINING
+    gone_indexes = report.gone if report else ()
+    spare_indexes = report.idle if report else ()
+    places = [
+        place
+        for place in attempt.nodes
+        if place.node_id in nodes and nodes[place.node_id].wish is not Wish.DRAINING
     ]
-    # That may last, so no other job should wait for these nodes.
+    # A stuck attempt may take long to end, so no other job should wait for its nodes.
     lacks_storage = job.reason == Reason.STORAGE_UNAVAILABLE
     is_stuck = (
         lacks_storage or job.unreachable_since is not None or job.reason == Reason.NOT_REMOVED
@@ -197,18 +227,20 @@ def build_running_job(
     )
     refused = cannot_save(job, now)
     switch_s = turn.save_s + turn.restore_s
+    # It can change its nodes without losing a step if all training ranks have called
+    # ``run.restore``.
     moves = bool(attempt.ranks) and all(
         rank.restored_at for rank in attempt.ranks if not rank.serves
     )
-    found = RunningJob(
-        **_standing(job, world.rules, job.waits.queued_s, now),
+    holder = RunningJob(
+        **_build_workload_fields(job, world.rules, job.waits.queued_s, now),
         need=node_requirements(job.spec.resources),
-        nodes=tuple(place.node_id for place in held if place.index not in gone),
-        releasing=tuple(place.node_id for place in held if place.index in gone),
+        nodes=tuple(place.node_id for place in places if place.index not in gone_indexes),
+        releasing=tuple(place.node_id for place in places if place.index in gone_indexes),
         attempt=attempt.number,
-        idle=frozenset(place.node_id for place in held if place.index in idle),
+        idle=frozenset(place.node_id for place in places if place.index in spare_indexes),
         barred=report.shunned if report else frozenset(),
-        labels=_labels(attempt, nodes),
+        labels=_list_node_labels(attempt, nodes),
         leaving=attempt.state in (AttemptState.ENDING, AttemptState.REMOVING) and not is_stuck,
         stays=report is None or refused or not (trains and can_vacate(job, world)),
         refused=refused,
@@ -218,9 +250,11 @@ def build_running_job(
         fewest=job.spec.resources.min_nodes if turn.elastic else None,
         ends_at=expected_end(job, now) or math.inf,
     )
-    if has_overstayed(job, now):  # it may lose steps, so it is the dearest victim
+    if has_overstayed(job, now):
+        # It has been unable to save for too long, so nothing protects it anymore. But it may lose
+        # steps, which makes it the dearest victim.
         return replace(
-            found,
+            holder,
             stays=False,
             refused=False,
             protected_until=0.0,
@@ -228,10 +262,17 @@ def build_running_job(
             moves=False,
             fewest=None,
         )
-    return found
+    return holder
 
 
-def _standing(job: Job, rules: SchedulerConfig, waited_s: float, now: float) -> dict[str, Any]:
+def _build_workload_fields(
+    job: Job, rules: SchedulerConfig, waited_s: float, now: float
+) -> dict[str, Any]:
+    """Return the fields of ``SchedulerWorkload`` that decide a job's place in the queue.
+
+    ``waited_s``: its total time in the queue.
+    """
+    # Its run time is its age less all waits. The members of an experiment share one clock.
     run_s = max(
         now - job.created_at - waited_s - job.waits.suspended_s - job.waits.awaited_s,
         rules.sets_run_s.get(job.member_of, 0.0),
@@ -248,11 +289,14 @@ def _standing(job: Job, rules: SchedulerConfig, waited_s: float, now: float) -> 
 
 
 def _longest_run_s(job: Job, now: float) -> float:
-    limit = run_deadline(job)
-    return (job.spec.timeouts.run_s or math.inf) if limit is None else limit - now
+    """Return for how much longer its time limit lets the job run; infinite if it has none."""
+    deadline = run_deadline(job)
+    if deadline is not None:
+        return deadline - now
+    return job.spec.timeouts.run_s or math.inf
 
 
-def _labels(attempt: Attempt, nodes: NodesById) -> tuple[NodeLabels, ...]:
+def _list_node_labels(attempt: Attempt, nodes: NodesById) -> tuple[NodeLabels, ...]:
     """Return the labels of the attempt's nodes.
 
     One that Ray no longer lists never returns, so it does not count.

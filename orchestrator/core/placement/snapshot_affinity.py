@@ -19,47 +19,55 @@ from orchestrator.core.model.workloads import PlacementRequest
 from orchestrator.core.scheduling.outcomes import JobPlacement, WaitExplanation
 from orchestrator.core.scheduling.pool import NodePool
 
-REJOIN_S = 60.0  # for a job's nodes, after the loss or after the last node that came back
-# Instead, while some are back but in a check; after a restart, all nodes of a cluster queue for
-# theirs.
+# A job waits this long for its nodes, after the loss or after the last node that came back.
+REJOIN_S = 60.0
+# It waits this long instead while some are back but in a health check. After a restart, all nodes
+# of a cluster queue for their checks.
 CHECKS_S = 300.0
 NAMED = 4  # nodes in a message
 CANNOT_START = (Reason.CANNOT_START, Reason.START_TIMEOUT, Reason.PROCESSES_STUCK)
 
 
 class SnapshotAffinity:
-    """Steers waiting jobs back to the nodes that keep their snapshots."""
+    """Steers waiting jobs back to the nodes that keep their snapshots.
+
+    ``_kept_sites`` has by job id where the snapshots of a lost attempt are. ``_keeping_names`` and
+    ``_keeping_ids`` are all nodes that keep some.
+    """
 
     def __init__(self, world: ClusterView, now: float) -> None:
         self._world = world
         self._now = now
-        self._kept = {job.id: job.turn.kept for job in world.jobs if job.turn.kept}
-        self._keeping = {name for site in self._kept.values() for name in site.nodes}
-        self._ready: dict[str, list[str]] = defaultdict(list)  # ids by name
+        self._kept_sites = {job.id: job.turn.kept for job in world.jobs if job.turn.kept}
+        self._keeping_names = {name for site in self._kept_sites.values() for name in site.nodes}
+        self._ready_ids_by_name: dict[str, list[str]] = defaultdict(list)
         ready = [node for node in world.nodes or () if node.state is NodeState.READY]
         for node in ready:
             if not node.is_server:
-                self._ready[node.name].append(node.id)
+                self._ready_ids_by_name[node.name].append(node.id)
         self._ready_count = len(ready)
         self._keeping_ids = frozenset(
-            node_id for name in self._keeping for node_id in self._ready[name]
+            node_id for name in self._keeping_names for node_id in self._ready_ids_by_name[name]
         )
 
     def await_nodes(self, queue: Iterable[Job]) -> dict[str, WaitExplanation]:
         """Return the answers for the jobs that would lose steps if they started now."""
         answers = {}
-        for job in (job for job in queue if job.id in self._kept):
-            site = self._kept[job.id]
-            away = [
+        for job in queue:
+            if job.id not in self._kept_sites:
+                continue
+            site = self._kept_sites[job.id]
+            # A machine is missing until it has as many usable workers as the job had there.
+            missing_names = [
                 name
                 for name, count in Counter(site.nodes).items()
-                if len(set(self._ready[name]) - self._world.in_check) < count
+                if len(set(self._ready_ids_by_name[name]) - self._world.in_check) < count
             ]
-            limit_s = CHECKS_S if self._is_in_check(site) else self._choose_wait(job, site)
-            if away and self._is_awaited(site, limit_s):
+            limit_s = CHECKS_S if self._is_in_check(site) else self._choose_wait_s(job, site)
+            if missing_names and self._is_awaited(site, limit_s):
                 text = (
                     f"waiting up to {limit_s:.0f} s for these nodes, "
-                    f"because they have its newest snapshots: {format_names(away, NAMED)}"
+                    f"because they have its newest snapshots: {format_names(missing_names, NAMED)}"
                 )
                 answers[job.id] = WaitExplanation(Reason.WAITING_FOR_NODES, text)
         return answers
@@ -69,111 +77,114 @@ class SnapshotAffinity:
 
         Otherwise the queue would take it.
         """
-        for job in (
-            job
-            for job in self._world.jobs
-            if job.desired is DesiredJobState.RUN and job.id not in asking
-        ):
+        for job in self._world.jobs:
+            if job.desired is not DesiredJobState.RUN or job.id in asking:
+                continue
             site = job.turn.site
             attempt = self._world.attempts.get(job.id)
             if site is None or attempt is None:
                 continue
+            if job.state is JobState.PENDING:
+                limit_s = CHECKS_S if self._is_in_check(site) else REJOIN_S
+                if self._is_awaited(site, limit_s):
+                    pool.claim(
+                        node_requirements(job.spec.resources), self._find_ready_ids(site.nodes)
+                    )
+                    continue
             view = self._world.groups.get((job.id, job.attempt))
-            is_missing = (
+            has_lost_group = (
                 attempt.state is AttemptState.ACTIVE
                 and view is not None
                 and view.presence is GroupPresence.ABSENT
             )
-            if job.state is JobState.PENDING and self._is_awaited(
-                site, CHECKS_S if self._is_in_check(site) else REJOIN_S
-            ):
-                pool.claim(node_requirements(job.spec.resources), self._find_ids(site.nodes))
-            elif is_missing or attempt.state is AttemptState.REMOVING:
-                pool.claim(
-                    node_requirements(job.spec.resources),
-                    self._find_ids(site.nodes) - {place.node_id for place in attempt.nodes},
-                )
+            if has_lost_group or attempt.state is AttemptState.REMOVING:
+                # The attempt still holds its old nodes, but a node that has rejoined has a new id.
+                old_ids = {place.node_id for place in attempt.nodes}
+                rejoined_ids = self._find_ready_ids(site.nodes) - old_ids
+                pool.claim(node_requirements(job.spec.resources), rejoined_ids)
 
     def prefer_snapshot_nodes(self, requests: Iterable[PlacementRequest]) -> list[PlacementRequest]:
-        """Make each waiting job choose the nodes with its snapshots first, and those with the
-        snapshots of others last.
-        """
-        return list(map(self._steer, requests) if self._kept else requests)
+        """Make each job prefer the nodes with its snapshots, and avoid those of other jobs."""
+        return list(map(self._steer_request, requests) if self._kept_sites else requests)
 
-    def _steer(self, request: PlacementRequest) -> PlacementRequest:
-        site = self._kept.get(request.id)
+    def _steer_request(self, request: PlacementRequest) -> PlacementRequest:
+        """Make a request prefer the nodes with its snapshots, and avoid those with other jobs'."""
+        site = self._kept_sites.get(request.id)
         if site is None:
-            return (
-                replace(request, avoided=request.avoided | self._keeping_ids)
-                if self._keeping
-                else request
-            )
-        unfit = (
-            request.avoided
-            if self._world.attempts[request.id].reason in CANNOT_START
-            else frozenset()
+            if not self._keeping_names:
+                return request
+            return replace(request, avoided=request.avoided | self._keeping_ids)
+        preferred = frozenset(
+            node_id for name in site.nodes for node_id in self._ready_ids_by_name[name]
         )
-        preferred = (
-            frozenset(node_id for name in site.nodes for node_id in self._ready[name]) - unfit
-        )
-        return replace(
-            request, preferred=preferred, avoided=(request.avoided | self._keeping_ids) - preferred
-        )
+        # Snapshots are of no use on the nodes where the last attempt could not even start.
+        if self._world.attempts[request.id].reason in CANNOT_START:
+            preferred -= request.avoided
+        avoided = (request.avoided | self._keeping_ids) - preferred
+        return replace(request, preferred=preferred, avoided=avoided)
 
     def arrange_nodes(self, job_id: str, placement: JobPlacement) -> JobPlacement:
-        """Give each node the ranks whose snapshots it has.
+        """Reorder a job's new nodes, so that each gets the ranks whose snapshots it has.
 
-        Say if the job gets less memory because of another one's.
+        Add a remark if the snapshots of another job take shared memory on some of them.
         """
-        own = self._kept[job_id].nodes if job_id in self._kept else ()
-        by_name = defaultdict(list)
-        for place in reversed(placement.nodes):
-            by_name[place.name].append(place)
-        fixed = {
-            index: by_name[name].pop()
-            for index, name in enumerate(own[: len(placement.nodes)])
-            if by_name[name]
-        }
-        taken = set(fixed.values())
-        others = (place for place in placement.nodes if place not in taken)
+        former_names = self._kept_sites[job_id].nodes if job_id in self._kept_sites else ()
+        places_by_name = defaultdict(list)
+        for place in reversed(placement.nodes):  # so that ``pop`` returns them in their order
+            places_by_name[place.name].append(place)
+        # A node that the job had before gets its old index. The others fill the gaps.
+        returned_by_index = {}
+        for index, name in enumerate(former_names[: len(placement.nodes)]):
+            if places_by_name[name]:
+                returned_by_index[index] = places_by_name[name].pop()
+        returned = set(returned_by_index.values())
+        new_places = (place for place in placement.nodes if place not in returned)
         nodes = tuple(
-            replace(fixed.get(index) or next(others), index=index)
+            replace(returned_by_index.get(index) or next(new_places), index=index)
             for index in range(len(placement.nodes))
         )
-        shared = sorted(self._keeping.intersection(place.name for place in nodes).difference(own))
+        new_names = {place.name for place in nodes}.difference(former_names)
+        shared_names = sorted(new_names & self._keeping_names)
         remark = (
             "; the snapshots of a waiting job take some of the shared memory of "
-            f"{format_names(shared, NAMED)}"
+            f"{format_names(shared_names, NAMED)}"
         )
-        return JobPlacement(nodes, remark if shared else "")
+        return JobPlacement(nodes, remark if shared_names else "")
 
-    def _choose_wait(self, job: Job, site: SnapshotSite) -> float:
-        """A single lost node has probably died, so it gets no more seconds than its unsaved steps
-        would take again.
+    def _choose_wait_s(self, job: Job, site: SnapshotSite) -> float:
+        """Return how long a job waits for the nodes with its snapshots to rejoin.
+
+        If its only node was lost, that node has probably died. The job then waits no longer than it
+        would take to repeat its unsaved steps.
         """
         attempt = self._world.attempts[job.id]
-        if len(site.nodes) > 1 or (attempt.number, attempt.reason) != (
-            site.attempt,
-            Reason.NODE_LOST,
-        ):
+        has_lost_node = attempt.number == site.attempt and attempt.reason == Reason.NODE_LOST
+        if len(site.nodes) > 1 or not has_lost_node:
             return REJOIN_S
-        repeat_s = job.pace.seconds_for(max(1, (job.best_step or 0) - (job.stored_step or 0)))
+        unsaved_steps = (job.best_step or 0) - (job.stored_step or 0)
+        repeat_s = job.pace.seconds_for(max(1, unsaved_steps))
         return REJOIN_S if repeat_s is None else min(REJOIN_S, repeat_s)
 
     def _is_in_check(self, site: SnapshotSite) -> bool:
+        """Return whether one of the site's nodes is back, but still in its health check."""
         return any(
-            node_id in self._world.in_check for name in site.nodes for node_id in self._ready[name]
+            node_id in self._world.in_check
+            for name in site.nodes
+            for node_id in self._ready_ids_by_name[name]
         )
 
     def _is_awaited(self, site: SnapshotSite, limit_s: float) -> bool:
+        """Return whether the job should still wait for the nodes of its site."""
         if site.waits_since is None:
             return False
-        # Another server's clock may be ahead.
-        return self._ready_count > site.ready_nodes or abs(self._now - site.waits_since) < limit_s
+        is_cluster_returning = self._ready_count > site.ready_nodes
+        waited_s = abs(self._now - site.waits_since)  # another server's clock may be ahead
+        return is_cluster_returning or waited_s < limit_s
 
-    def _find_ids(self, names: Iterable[str]) -> set[str]:
+    def _find_ready_ids(self, names: Iterable[str]) -> set[str]:
+        """Return the ids of ready nodes with these names. A name given twice means two workers."""
         return {
             node_id
             for name, count in Counter(names).items()
-            for node_id in self._ready[name][:count]
+            for node_id in self._ready_ids_by_name[name][:count]
         }

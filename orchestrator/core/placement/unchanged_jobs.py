@@ -50,9 +50,10 @@ _REPORT_INPUTS = attrgetter(
 
 
 class SteadyJob(NamedTuple):
-    """A job that trains, between two reports with news.
+    """A job that trains, between two reports with news. It still gets its grants and bookings.
 
-    It still gets its grants and bookings. ``holder``: None if time changes it.
+    ``step``: its last decision, which holds while ``report_inputs`` stay equal. ``holder``: what
+    the scheduler knows about it; None if that changes with time, and so cannot be cached.
     """
 
     step: JobUpdate
@@ -63,8 +64,10 @@ class SteadyJob(NamedTuple):
 class RestingJobs:
     """Remembers the unchanged jobs that a plan can skip. Mappings are by job id.
 
-    Those in the queue still go through the scheduler, with their ``requests`` and their saved
-    ``answers``.
+    ``jobs`` rest: they hold no nodes. Those in the queue still go through the scheduler, with their
+    ``requests`` and their saved ``answers``. ``steady`` jobs train. The private fields are the
+    inputs that the last plan saw. The store returns the same object while a job or attempt is
+    unchanged.
     """
 
     def __init__(self) -> None:
@@ -78,7 +81,7 @@ class RestingJobs:
         self._first_deadline = math.inf
         self._parents: dict[str, AwaitedJob] = {}
         self._shared_inputs: object = None
-        self._looked_at = -math.inf
+        self._last_wake_at = -math.inf
 
     def wake(self, world: ClusterView, now: float) -> tuple[Job, ...]:
         """End each rest whose inputs have changed.
@@ -86,24 +89,28 @@ class RestingJobs:
         Return the jobs of ``world`` that do not rest.
         """
         shared_inputs = _shared_inputs(world, now)
-        if shared_inputs != self._shared_inputs or now < self._looked_at:
+        has_clock_gone_back = now < self._last_wake_at
+        if shared_inputs != self._shared_inputs or has_clock_gone_back:
             self._forget(self.jobs)
             self.steady = {}
         if world.parents != self._parents:
-            changed = {
+            changed_parents = {
                 job_id
                 for job_id, parent in self._parents.items()
                 if world.parents.get(job_id) != parent
             }
             self._forget(
-                job.id for job in self.jobs.values() if not changed.isdisjoint(job.chain.awaits)
+                job.id
+                for job in self.jobs.values()
+                if not changed_parents.isdisjoint(job.chain.awaits)
             )
-        if now >= self._first_deadline:
+        if now >= self._first_deadline:  # waiting has changed a job's place in the queue
             self._forget(job_id for job_id, at in self._deadlines.items() if now >= at)
             self._first_deadline = min(self._deadlines.values(), default=math.inf)
         self._shared_inputs = shared_inputs
         self._parents = world.parents
-        self._looked_at = now
+        self._last_wake_at = now
+        # Wake the jobs with locked secrets, a stray group, or a removed or changed attempt.
         self._forget(world.locked)
         self._forget(job_id for job_id, _ in world.orphaned_groups)
         self._forget(self._attempts.keys() - world.attempts.keys())
@@ -112,12 +119,13 @@ class RestingJobs:
             for job_id, attempt in world.attempts.items()
             if self._attempts.get(job_id) is not attempt
         )
-        known = self.jobs.get
-        awake = tuple([job for job in world.jobs if known(job.id) is not job])
+        # A job that has changed is another object.
+        get_resting_job = self.jobs.get
+        awake = tuple([job for job in world.jobs if get_resting_job(job.id) is not job])
         self._forget(job.id for job in awake)
-        if len(self.jobs) + len(awake) > len(world.jobs):
+        if len(self.jobs) + len(awake) > len(world.jobs):  # some resting jobs have left the world
             self._forget(self.jobs.keys() - {job.id for job in world.jobs})
-        self._check_steady(awake, world)
+        self._drop_changed_steady_jobs(awake, world)
         return awake
 
     def add(self, job: Job, step: JobUpdate, world: ClusterView, now: float) -> None:
@@ -142,6 +150,7 @@ class RestingJobs:
     def _add_steady(
         self, job: Job, attempt: Attempt, step: JobUpdate, world: ClusterView, now: float
     ) -> None:
+        """Remember the step of a job that simply trains, so that later plans can reuse it."""
         if (
             not is_training(job)
             or attempt.state is not AttemptState.ACTIVE
@@ -150,51 +159,54 @@ class RestingJobs:
         ):
             return
         view = world.groups[job.id, job.attempt]
-        if (
-            view.report is None
-            or view.report.phase is not GroupPhase.RUNNING
-            or (inputs := _report_inputs(view)) is None
-        ):
+        if view.report is None or view.report.phase is not GroupPhase.RUNNING:
             return
+        inputs = _report_inputs(view)
+        if inputs is None:
+            return
+        # Otherwise its level, its minimum run or its expected end depends on the clock.
         is_timeless = (
             world.rules.order == "fifo" and job.turn.trains_since and remaining_s(job) is None
         )
-        self.steady[job.id] = SteadyJob(
-            step,
-            inputs,
-            build_running_job(job, attempt, world, self._nodes, now) if is_timeless else None,
-        )
+        holder = build_running_job(job, attempt, world, self._nodes, now) if is_timeless else None
+        self.steady[job.id] = SteadyJob(step, inputs, holder)
 
-    def _check_steady(self, jobs: Iterable[Job], world: ClusterView) -> None:
-        before = self._nodes
+    def _drop_changed_steady_jobs(self, jobs: Iterable[Job], world: ClusterView) -> None:
+        """Keep only the steady jobs whose job, attempt and report are unchanged.
+
+        Keep none if a node has come or gone, or has changed its desired state or its labels.
+        """
+        old_nodes = self._nodes
         self._nodes = {node.id: node for node in world.nodes or ()}
-        candidates = self.steady
+        previously_steady = self.steady
         self.steady = {}
-        if before.keys() != self._nodes.keys():
+        if old_nodes.keys() != self._nodes.keys():
             return
         if any(
-            node.wish is not before[key].wish or node.labels != before[key].labels
-            for key, node in self._nodes.items()
+            node.wish is not old_nodes[node_id].wish or node.labels != old_nodes[node_id].labels
+            for node_id, node in self._nodes.items()
         ):
             return
         for job in jobs:
-            known = candidates.get(job.id)
+            steady_job = previously_steady.get(job.id)
             if (
-                known is None
-                or known.step.job is not job
-                or known.step.attempt is not world.attempts.get(job.id)
+                steady_job is None
+                or steady_job.step.job is not job
+                or steady_job.step.attempt is not world.attempts.get(job.id)
             ):
                 continue
-            if known.report_inputs == _report_inputs(world.groups.get((job.id, job.attempt))):
-                self.steady[job.id] = known
+            if steady_job.report_inputs == _report_inputs(world.groups.get((job.id, job.attempt))):
+                self.steady[job.id] = steady_job
 
     def _forget(self, job_ids: Iterable[str]) -> None:
+        """Wake these jobs. ``job_ids`` may iterate over the mappings that this changes."""
         for job_id in [job_id for job_id in job_ids if job_id in self.jobs]:
-            for known in (self.jobs, self.requests, self.answers, self._attempts, self._deadlines):
-                known.pop(job_id, None)
+            for cache in (self.jobs, self.requests, self.answers, self._attempts, self._deadlines):
+                cache.pop(job_id, None)
 
 
 def _report_inputs(view: GroupView | None) -> object:
+    """Return the fields of a report that the rules read; None without a fully valid report."""
     if (
         view is None
         or view.presence is not GroupPresence.PRESENT

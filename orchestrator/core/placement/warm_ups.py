@@ -62,6 +62,7 @@ class WarmUpState:
         return self.due_at == math.inf
 
     def start(self, now: float) -> WarmUpState:
+        """Return the state after a start. Refreshing a warm node ends the series of setbacks."""
         return replace(
             self, due_at=math.inf, setbacks=0 if self.is_warm else self.setbacks, started_at=now
         )
@@ -70,16 +71,21 @@ class WarmUpState:
         return replace(self, due_at=now + REFRESH_S, is_warm=True)
 
     def fail(self, now: float) -> WarmUpState:
-        pause_s = min(RETRY_S * 2 ** min(self.setbacks, 10), REFRESH_S)
+        """Return the state after a failure: cold, and due again after a growing pause."""
+        backoff_s = min(RETRY_S * 2 ** min(self.setbacks, 10), REFRESH_S)
         wasted_s = now - self.started_at if self.is_running else 0.0
-        return WarmUpState(now + max(pause_s, PAUSE_FACTOR * wasted_s), False, self.setbacks + 1)
+        pause_s = max(backoff_s, PAUSE_FACTOR * wasted_s)
+        return WarmUpState(due_at=now + pause_s, is_warm=False, setbacks=self.setbacks + 1)
 
     def interrupt(self, now: float) -> WarmUpState:
         """Reset the start time, so that the time so far does not lengthen the retry pause."""
         return replace(self, started_at=now)
 
     def lose_launcher(self, now: float) -> WarmUpState:
-        return self.fail(now) if self.setbacks else WarmUpState(now, False, 1)
+        """Return the state after the launcher has ended. A first setback is retried at once."""
+        if self.setbacks:
+            return self.fail(now)
+        return WarmUpState(due_at=now, is_warm=False, setbacks=1)
 
 
 @dataclass(frozen=True)
@@ -133,6 +139,7 @@ def find_jobs(world: ClusterView, frameworks: Collection[str], now: float) -> li
 
 
 def _needs_nodes(job: Job, world: ClusterView) -> bool:
+    """Return whether the job holds nodes, or waits for new ones after a failure."""
     attempt = world.attempts.get(job.id)
     return attempt is not None and (
         attempt.state is not AttemptState.ENDED or bool(job.open_incidents)
@@ -141,7 +148,7 @@ def _needs_nodes(job: Job, world: ClusterView) -> bool:
 
 def find_free_nodes(world: ClusterView) -> dict[str, Node]:
     """Return by id the healthy nodes on which nothing trains, so that an import disturbs no job."""
-    held = {
+    held_ids = {
         place.node_id
         for attempt in world.attempts.values()
         if attempt.state is not AttemptState.ENDED
@@ -153,7 +160,9 @@ def find_free_nodes(world: ClusterView) -> dict[str, Node]:
         if node.state is NodeState.READY and node.wish is Wish.SCHEDULABLE
     )
     return {
-        node.id: node for node in healthy if node.id not in held and 0 < node.cpus <= node.free_cpus
+        node.id: node
+        for node in healthy
+        if node.id not in held_ids and 0 < node.cpus <= node.free_cpus
     }
 
 
@@ -165,17 +174,15 @@ def list_requests(jobs: Sequence[Job], world: ClusterView) -> list[WarmRequest]:
         attempt = world.attempts[job.id]
         need = node_requirements(job.spec.resources)
         if need.selector.same:
-            need = need.on(
-                need.selector.beside(
-                    [labels[place.node_id] for place in attempt.nodes if place.node_id in labels]
-                )
-            )
+            # A replacement must agree with the job's nodes in these labels.
+            held = [labels[place.node_id] for place in attempt.nodes if place.node_id in labels]
+            need = need.on(need.selector.beside(held))
         report = node_report(job, attempt, world)
         barred = frozenset(job.turn.node_history.avoided).union(
             world.barred.get(job.project, ()), report.shunned if report else ()
         )
         requests.append(WarmRequest(warm_up_key(job), need, barred, job.id))
-    return list(dict.fromkeys(requests))
+    return list(dict.fromkeys(requests))  # of equal requests, only the first stays
 
 
 def choose_warm_ups(
@@ -184,65 +191,62 @@ def choose_warm_ups(
     known: Mapping[WarmUpSite, WarmUpState],
     now: float,
 ) -> dict[WarmUpSite, str]:
-    """Return the warm-ups to start on these free nodes, each with the id of its job."""
+    """Return the warm-ups to start on these free nodes, each with the id of its job.
+
+    ``known``: the warm-ups that were started earlier.
+    """
     running = sum(warm_up.is_running for warm_up in known.values())
-    return dict(
-        islice(
-            _propose(requests, NodePool(list_node_capacities(nodes, (), {})), known, now),
-            max(0, MOST_RUNNING - running),
-        )
-    )
+    pool = NodePool(list_node_capacities(nodes, attempts=(), groups={}))
+    proposals = _propose_warm_ups(requests, pool, known, now)
+    return dict(islice(proposals, max(0, MOST_RUNNING - running)))
 
 
-def _propose(
+def _propose_warm_ups(
     requests: Sequence[WarmRequest],
     pool: NodePool,
     known: Mapping[WarmUpSite, WarmUpState],
     now: float,
 ) -> Iterator[tuple[WarmUpSite, str]]:
-    """Yield one warm-up per node at most.
+    """Yield warm-ups to start, each with the id of its job, and at most one per node.
 
-    Every request gets its first node before any gets its second.
+    Every request gets its first node before any gets its second. Repeats of ``known`` warm-ups
+    come last.
     """
-    load = Counter(site.node_id for site in known)
-    busy = {site.node_id for site, warm_up in known.items() if warm_up.is_running}
-    running = Counter(
-        site.workload.project for site, warm_up in known.items() if warm_up.is_running
-    )
-    unused = ~pool.mask(load)
-    available = ~pool.mask(
-        busy | {node_id for node_id, count in load.items() if count >= WORKLOADS_PER_NODE}
-    )
+    workloads_on = Counter(site.node_id for site in known)
+    running_sites = [site for site, warm_up in known.items() if warm_up.is_running]
+    busy_ids = {site.node_id for site in running_sites}
+    running_by_project = Counter(site.workload.project for site in running_sites)
+    full_ids = {node_id for node_id, count in workloads_on.items() if count >= WORKLOADS_PER_NODE}
+    unused = ~pool.mask(workloads_on)
+    available = ~pool.mask(busy_ids | full_ids)
     nodes_of: dict[WarmUpKey, list[str]] = {}
     for site in known:
         nodes_of.setdefault(site.workload, []).append(site.node_id)
-    for wanted in range(1, NODES_PER_WORKLOAD + 1):
+    for wanted_count in range(1, NODES_PER_WORKLOAD + 1):
         for request in requests:
-            if running[request.workload.project] >= MOST_PER_PROJECT:
+            if running_by_project[request.workload.project] >= MOST_PER_PROJECT:
                 continue
-            own = nodes_of.setdefault(request.workload, [])
+            workload_nodes = nodes_of.setdefault(request.workload, [])
             fitting = pool.nodes_with_capacity(request.need, request.barred)
-            owned = pool.mask(own)
-            candidates = fitting & available & ~owned
-            if (fitting & owned).sum() < wanted and candidates.any():
-                column = int(
-                    (candidates & unused if (candidates & unused).any() else candidates).argmax()
-                )
-                available[column] = False
-                node_id = pool.nodes[column].id
-                own.append(node_id)
-                busy.add(node_id)
-                running[request.workload.project] += 1
-                yield WarmUpSite(node_id, request.workload), request.job_id
-    jobs = {request.workload: request.job_id for request in reversed(requests)}
+            has_workload = pool.mask(workload_nodes)
+            candidates = fitting & available & ~has_workload
+            if (fitting & has_workload).sum() >= wanted_count or not candidates.any():
+                continue
+            if (candidates & unused).any():  # prefer a node without any workload
+                candidates &= unused
+            column = int(candidates.argmax())  # the first candidate
+            available[column] = False
+            node_id = pool.nodes[column].id
+            workload_nodes.append(node_id)
+            busy_ids.add(node_id)
+            running_by_project[request.workload.project] += 1
+            yield WarmUpSite(node_id, request.workload), request.job_id
+    # Retry or refresh the known warm-ups that are due, and that a job still wants.
+    first_job_of = {request.workload: request.job_id for request in reversed(requests)}
     for site, warm_up in known.items():
-        is_due = warm_up.due_at <= now and site.workload in jobs
-        if (
-            is_due
-            and site.node_id in pool
-            and site.node_id not in busy
-            and running[site.workload.project] < MOST_PER_PROJECT
-        ):
-            busy.add(site.node_id)
-            running[site.workload.project] += 1
-            yield site, jobs[site.workload]
+        is_due = warm_up.due_at <= now and site.workload in first_job_of
+        is_node_free = site.node_id in pool and site.node_id not in busy_ids
+        if is_due and is_node_free and running_by_project[site.workload.project] < MOST_PER_PROJECT:
+            busy_ids.add(site.node_id)
+            running_by_project[site.workload.project] += 1
+            yield site, first_job_of[site.workload]

@@ -10,7 +10,7 @@ from orchestrator.core.model.resources import NodeRequirements
 from orchestrator.core.model.workloads import RunningJob
 from orchestrator.core.scheduling.scheduler import SchedulingResult
 
-# How many times each need; empty: no job waits for nodes.
+# Pairs of a need and the number of nodes wanted with it; empty if no job waits for nodes.
 ClusterDemand = tuple[tuple[NodeRequirements, int], ...]
 # A longer queue would add nothing to any real cluster, but slow its autoscaler down.
 MOST_WANTED = 2048
@@ -25,32 +25,35 @@ def compute_demand(decided: SchedulingResult, holders: Iterable[RunningJob]) -> 
     More nodes do not help a job at its project's limit or quota, so such a job does not count.
     """
     wanted: Counter[NodeRequirements] = Counter()
-    left = MOST_WANTED
+    nodes_left = MOST_WANTED
     accounts = decided.shares.accounts
+    # By project: the GPUs that its limit, and its quota, still allow.
     below_limit = {name: max(0.0, account.below_limit) for name, account in accounts.items()}
     in_quota = {
         name: max(0.0, sum(one.firm_left().values())) if one.project.quota else math.inf
         for name, one in accounts.items()
     }
     for request in decided.queue:
-        if left <= 0:
+        if nodes_left <= 0:
             break
         # The accounts count claims already.
-        each = 0 if request.id in decided.claims else request.need.gpus
-        limit = below_limit.get(request.project, math.inf)
-        quota = in_quota.get(request.project, math.inf)
-        allowed = limit if request.preemptible else min(limit, quota)
-        nodes = (
-            request.nodes if not each or each * request.nodes <= allowed else int(allowed / each)
-        )
+        gpus_per_node = 0 if request.id in decided.claims else request.need.gpus
+        limit_left = below_limit.get(request.project, math.inf)
+        quota_left = in_quota.get(request.project, math.inf)
+        allowed_gpus = limit_left if request.preemptible else min(limit_left, quota_left)
+        nodes = request.nodes
+        if gpus_per_node and gpus_per_node * nodes > allowed_gpus:
+            nodes = int(allowed_gpus / gpus_per_node)
         if nodes >= request.fewest:
             wanted[request.need] += nodes
-            left -= nodes
-            below_limit[request.project] = limit - each * nodes
+            nodes_left -= nodes
+            below_limit[request.project] = limit_left - gpus_per_node * nodes
             if not request.preemptible:
-                in_quota[request.project] = quota - each * nodes
+                in_quota[request.project] = quota_left - gpus_per_node * nodes
     if not wanted:
         return ()
     for holder in holders:
-        wanted[holder.need] += 0 if holder.leaving else len(holder.nodes)
-    return tuple(sorted((+wanted).items(), key=repr))
+        if holder.nodes and not holder.leaving:
+            wanted[holder.need] += len(holder.nodes)
+    demand = [(need, count) for need, count in wanted.items() if count > 0]
+    return tuple(sorted(demand, key=repr))  # any stable order will do

@@ -1,7 +1,6 @@
-"""Turns a schedule into an answer for each waiting job: its nodes, or its quota, the jobs ahead and
-its victims.
+"""Turns a schedule into an answer for each waiting job: its nodes, or why it waits. PURE.
 
-PURE.
+An explanation names the job's quota, the jobs ahead of it, and its victims.
 """
 
 from __future__ import annotations
@@ -22,8 +21,8 @@ from orchestrator.core.scheduling.scheduler import SchedulingObstacle, Schedulin
 from orchestrator.core.spec.sections import Resources
 
 PLANNED_JOB_ID = "job-planned"  # of a job that is not submitted yet
-NAMED = 3  # jobs in a message
-EXACT = 100  # positions
+MAX_NAMED_JOBS = 3  # in one message
+EXACT_POSITIONS = 100  # further back in the queue, a job's position is rounded
 REMEDIES = {
     EvictionKind.SPARE: "gives up a spare",
     EvictionKind.MOVE: "moves",
@@ -39,14 +38,13 @@ NO_BORROWING = {
 def explain_schedule(
     decided: SchedulingResult, jobs: Mapping[str, Job], pending: Collection[str], any_grows: bool
 ) -> dict[str, JobPlacement | WaitExplanation]:
-    """Return the answers for the ``pending`` ones of ``jobs``.
+    """Return by id the nodes of each ``pending`` job, or the reason why it waits.
 
-    Those that wait are in the order of the queue.
-
-    ``any_grows``: running jobs have asked for nodes too.
+    Those that wait are in the order of the queue. ``any_grows``: running jobs have asked for nodes
+    too.
     """
     answers: dict[str, JobPlacement | WaitExplanation] = {
-        job_id: JobPlacement(decided.pool.places(nodes, 0))
+        job_id: JobPlacement(decided.pool.places(nodes, first_index=0))
         for job_id, nodes in decided.placed.items()
         if job_id in pending
     }
@@ -55,23 +53,24 @@ def explain_schedule(
         if any_grows
         else decided.queue
     )
-    first = [request.id for request in queue[:NAMED]]
-    special = decided.claims.keys() | decided.obstacles.keys()
-    reasons = _WaitExplainer(decided, jobs)
+    first_ids = [request.id for request in queue[:MAX_NAMED_JOBS]]
+    with_claim_or_obstacle = decided.claims.keys() | decided.obstacles.keys()
+    explainer = _WaitExplainer(decided, jobs)
     for ahead, end in _split_by_position(len(queue)):
-        position = _position(first, ahead)
-        # By shape, outside and inside the quota; a long queue shares few answers.
-        alike: tuple[dict[int, WaitExplanation], ...] = {}, {}
+        position = _describe_position(first_ids, ahead)
+        # Requests of one shape share their answer, which keeps a long queue fast.
+        answers_in_quota: dict[int, WaitExplanation] = {}
+        answers_borrowing: dict[int, WaitExplanation] = {}
         for request in queue[ahead:end]:
             job_id = request.id
-            if job_id in special:
-                answers[job_id] = reasons.answer_special(request, position)
+            if job_id in with_claim_or_obstacle:
+                answers[job_id] = explainer.answer_special(request, position)
                 continue
-            known = alike[job_id in decided.in_quota]
-            shape = id(request.shape)
-            answers[job_id] = known.get(shape) or known.setdefault(
-                shape, reasons.answer(request, position)
-            )
+            cached = answers_in_quota if job_id in decided.in_quota else answers_borrowing
+            shape_id = id(request.shape)  # equal shapes are one object
+            if shape_id not in cached:
+                cached[shape_id] = explainer.answer(request, position)
+            answers[job_id] = cached[shape_id]
     return answers
 
 
@@ -84,26 +83,28 @@ class _WaitExplainer:
     def __init__(self, decided: SchedulingResult, jobs: Mapping[str, Job]) -> None:
         self._decided = decided
         self._jobs = jobs
-        self._known: dict[tuple[object, ...], tuple[Reason, str]] = {}
-        self._why_not = cache(partial(explain_no_placement, decided.pool))
+        self._cached_reasons: dict[tuple[object, ...], tuple[Reason, str]] = {}
+        self._explain_no_placement = cache(partial(explain_no_placement, decided.pool))
 
     def answer(
         self, request: PlacementRequest, position: str, obstacle: SchedulingObstacle | None = None
     ) -> WaitExplanation:
+        """Return why a request without a claim waits. ``position``: its place, in words."""
+        # The text depends only on these. The setting `preemptible` matters only with an obstacle.
         key = (
             id(request.shape),
             request.id in self._decided.in_quota,
             obstacle,
             obstacle and self._jobs[request.id].spec.preemptible,
         )
-        if key not in self._known:
-            self._known[key] = _explain_wait(
+        if key not in self._cached_reasons:
+            self._cached_reasons[key] = _explain_wait(
                 self._decided,
                 request,
                 self._jobs[request.id],
-                *self._why_not(request.need, request.fewest),
+                *self._explain_no_placement(request.need, request.fewest),
             )
-        reason, text = self._known[key]
+        reason, text = self._cached_reasons[key]
         return WaitExplanation(reason, f"{text}; {position}")
 
     def answer_special(self, request: PlacementRequest, position: str) -> WaitExplanation:
@@ -112,13 +113,12 @@ class _WaitExplainer:
         if claim is not None:
             text = (
                 f"{describe_requirements(request.need, len(claim.nodes))}; "
-                f"{describe_victims(claim, self._jobs)}{_quota(self._decided, request)}"
+                f"{describe_victims(claim, self._jobs)}{_describe_quota(self._decided, request)}"
             )
             return WaitExplanation(
                 Reason.WAITING_FOR_ROOM,
                 f"{text}; {position}",
-                None,
-                claim if claim.evictions else None,
+                claim=claim if claim.evictions else None,
             )
         obstacle = self._decided.obstacles[request.id]
         answer = self.answer(request, position, obstacle)
@@ -146,29 +146,31 @@ def _split_by_position(length: int) -> Iterator[tuple[int, int]]:
     """
     ahead = 0
     while ahead < length:
-        end = ahead + (1 if ahead < EXACT else 10 ** (len(str(ahead)) - 1))
+        end = ahead + 1
+        if ahead >= EXACT_POSITIONS:  # keep one significant digit: 100, 200, ..., 1000, 2000
+            end = ahead + 10 ** (len(str(ahead)) - 1)
         yield ahead, end
         ahead = end
 
 
-def _position(first: Sequence[str], ahead: int) -> str:
-    if ahead >= EXACT:
+def _describe_position(first_ids: Sequence[str], ahead: int) -> str:
+    """Describe the position of a job with ``ahead`` jobs before it, naming the queue's first."""
+    if ahead >= EXACT_POSITIONS:
         return f"at least {ahead:,} jobs are ahead of it in the queue"
-    return (
-        f"behind {_format_list(first[:ahead], ahead)}; " if ahead else ""
-    ) + f"position {ahead + 1} in the queue"
+    position = f"position {ahead + 1} in the queue"
+    if not ahead:
+        return position
+    return f"behind {_format_list(first_ids[:ahead], ahead)}; {position}"
 
 
 def describe_victims(claim: CapacityClaim, jobs: Mapping[str, Job]) -> str:
     """Name the victims of a claim."""
-    later = (
-        ""
-        if claim.binds
-        else (
+    later = ""
+    if not claim.binds:  # a victim is still in its minimum run
+        later = (
             " after the minimum run, which ends "
             f"{datetime.fromtimestamp(claim.due_at, UTC):%b %-d at %H:%M:%S} UTC"
         )
-    )
     if not claim.evictions:
         return (
             "jobs that are ending free that room"
@@ -176,26 +178,31 @@ def describe_victims(claim: CapacityClaim, jobs: Mapping[str, Job]) -> str:
             else f"a job ahead of it frees that room{later}"
         )
     victims = [
-        f"{each.job_id}{_owner(jobs.get(each.job_id))} {REMEDIES[each.remedy]}"
-        for each in claim.evictions[:NAMED]
+        f"{eviction.job_id}{_describe_project(jobs.get(eviction.job_id))} "
+        f"{REMEDIES[eviction.remedy]}"
+        for eviction in claim.evictions[:MAX_NAMED_JOBS]
     ]
     return f"to make room, {_format_list(victims, len(claim.evictions))}{later}"
 
 
-def _owner(job: Job | None) -> str:
+def _describe_project(job: Job | None) -> str:
     return "" if job is None else f" of project {job.project}"
 
 
 def _explain_wait(
     decided: SchedulingResult, request: PlacementRequest, job: Job, reason: Reason, text: str
 ) -> tuple[Reason, str]:
-    """``reason``, ``text``: why the nodes have no capacity for it."""
+    """Return the reason and the message for a request that got neither nodes nor a claim.
+
+    ``reason`` and ``text`` say why the nodes have no capacity for it. An obstacle such as the quota
+    takes their place, unless the cluster has too few suitable nodes anyway.
+    """
     account = decided.shares.of(request.project)
     wanted = describe_requirements(request.need, request.fewest)
     project = account.project
     obstacle = decided.obstacles.get(request.id)
     if reason is Reason.WAITING_FOR_NODES or obstacle is None:
-        return reason, text + _quota(decided, request)
+        return reason, text + _describe_quota(decided, request)
     if obstacle is SchedulingObstacle.NEXT_PASS:
         return reason, f"{wanted}; KeepStep is starting the jobs ahead of it"
     if obstacle is SchedulingObstacle.LIMIT:
@@ -220,7 +227,8 @@ def _explain_wait(
     return Reason.WAITING_FOR_QUOTA, f"{wanted}; {text}; {NO_BORROWING[job.spec.preemptible]}"
 
 
-def _quota(decided: SchedulingResult, request: PlacementRequest) -> str:
+def _describe_quota(decided: SchedulingResult, request: PlacementRequest) -> str:
+    """Return the clause on whether a job fits its quota or borrows; empty if none applies."""
     if not (decided.shares.has_quotas and request.need.gpus):
         return ""
     project = decided.shares.of(request.project).project
@@ -234,6 +242,7 @@ def _quota(decided: SchedulingResult, request: PlacementRequest) -> str:
 
 
 def _format_list(first: Sequence[str], count: int) -> str:
+    """Return "a, b and 5 more", given the ``first`` of ``count`` items."""
     return ", ".join(first) + (f" and {count - len(first)} more" if count > len(first) else "")
 
 
@@ -241,8 +250,6 @@ def explain_unschedulable(resources: Resources, pool: NodePool) -> WaitExplanati
     """Return why these nodes cannot run a job, however long it waits; None if they can."""
     need = node_requirements(resources)
     count = resources.min_nodes or resources.nodes
-    return (
-        WaitExplanation(*explain_no_placement(pool, need, count))
-        if pool.large_enough_in_domain(need) < count
-        else None
-    )
+    if pool.large_enough_in_domain(need) >= count:
+        return None
+    return WaitExplanation(*explain_no_placement(pool, need, count))

@@ -9,7 +9,7 @@ from orchestrator.core.model.node_labels import GPU_TYPE, RAY_GPU_TYPE, NodeSele
 from orchestrator.core.model.resources import NodeRequirements, describe_capacity, format_quantity
 from orchestrator.core.scheduling.pool import NodePool
 
-LISTED = 8  # values or labels in a message
+LISTED = 8  # a message lists at most this many values or labels
 
 
 def describe_requirements(need: NodeRequirements, count: int) -> str:
@@ -27,56 +27,55 @@ def explain_no_placement(pool: NodePool, need: NodeRequirements, count: int) -> 
 
 
 def _explain_too_few(pool: NodePool, need: NodeRequirements, count: int) -> str:
+    """Say why the cluster has no ``count`` suitable nodes, even if all were idle."""
     if need.gpus and pool.nodes and not pool.gpus_by_type:
         return "the nodes that take jobs have no GPUs"
     selector = need.selector
-    large = pool.large_enough(need)
-    matching = pool.matching(selector)
-    offer = _offer(pool, selector)
-    if large >= count:
-        mix = (
-            "; to mix GPU types, list them in resources.gpu_type"
-            if GPU_TYPE in selector.same and len(selector.gpu_types) < 2
-            else ""
-        )
+    large_count = pool.large_enough(need)
+    matching_count = pool.matching(selector)
+    label_values = _describe_label_values(pool, selector)
+    if large_count >= count:  # there are enough, but not in one domain
+        advice = ""
+        if GPU_TYPE in selector.same and len(selector.gpu_types) < 2:
+            advice = "; to mix GPU types, list them in resources.gpu_type"
         return (
             f"{_format_node_count(pool.large_enough_in_domain(need), 'is', 'are')} suitable with "
-            f"the same {_format_label_names(selector.same)}{offer}{mix}"
+            f"the same {_format_label_names(selector.same)}{label_values}{advice}"
         )
-    if large == len(pool.nodes):
-        return f"{_format_node_count(large, 'is', 'are')} ready"
-    if large == matching:
-        return f"{_format_node_count(matching, 'matches', 'match')}{offer}"
-    largest = (
-        ""
-        if large
-        else "; the largest has "
-        + describe_capacity(pool.largest(selector, free=False), need.capacity)
-    )
-    return (
-        f"{_format_node_count(large, 'is', 'are', _matching_qualifier(selector))} large enough, "
-        f"even when idle{largest}{offer}"
-    )
+    if large_count == len(pool.nodes):  # all are suitable, so the cluster is too small
+        return f"{_format_node_count(large_count, 'is', 'are')} ready"
+    if large_count == matching_count:  # only the labels rule nodes out
+        return f"{_format_node_count(matching_count, 'matches', 'match')}{label_values}"
+    largest = ""
+    if not large_count:
+        capacity = describe_capacity(pool.largest(selector, free=False), need.capacity)
+        largest = f"; the largest has {capacity}"
+    nodes_are = _format_node_count(large_count, "is", "are", _matching_qualifier(selector))
+    return f"{nodes_are} large enough, even when idle{largest}{label_values}"
 
 
 def _explain_too_full(pool: NodePool, need: NodeRequirements, count: int) -> str:
+    """Say why no ``count`` nodes are free now, although the cluster has enough suitable ones."""
     selector = need.selector
-    such = _matching_qualifier(need.selector)
-    fitting = pool.fitting(need)
-    if fitting >= count:
+    qualifier = _matching_qualifier(need.selector)
+    fitting_count = pool.fitting(need)
+    if fitting_count >= count:
         return "the free nodes are reserved for a job that is ahead in the queue"
-    if fitting:
-        apart = [name for name in selector.same if len(pool.values(name)) > 1]
+    if fitting_count:
+        differing = [name for name in selector.same if len(pool.values(name)) > 1]
+        in_domain = f" with the same {_format_label_names(differing)}" if differing else ""
         return (
-            f"{_format_node_count(fitting, 'has', 'have', such)} enough "
-            f"free{f' with the same {_format_label_names(apart)}' if apart else ''}"
+            f"{_format_node_count(fitting_count, 'has', 'have', qualifier)} enough free{in_domain}"
         )
     best = describe_capacity(pool.largest(selector, free=True), need.capacity)
-    return f"no{such} node has enough free; the{such} node with the most room has {best} free"
+    return (
+        f"no{qualifier} node has enough free; "
+        f"the{qualifier} node with the most room has {best} free"
+    )
 
 
-def _offer(pool: NodePool, selector: NodeSelector) -> str:
-    """List the values that nodes have for the labels that matter to a job."""
+def _describe_label_values(pool: NodePool, selector: NodeSelector) -> str:
+    """Say which values the nodes have for each label that matters to a job, or that none has it."""
     text = ""
     for name in selector.names:
         values = pool.values(name)
@@ -102,11 +101,10 @@ def _offer(pool: NodePool, selector: NodeSelector) -> str:
 
 
 def _matching_qualifier(selector: NodeSelector) -> str:
-    return (
-        " matching"
-        if selector.gpu_types or selector.labels or set(selector.same) - {GPU_TYPE}
-        else ""
-    )
+    """Return " matching", to put before "node", if the selector rules out nodes by their labels."""
+    if selector.gpu_types or selector.labels or set(selector.same) - {GPU_TYPE}:
+        return " matching"
+    return ""
 
 
 def _format_label_names(names: Sequence[str]) -> str:
@@ -119,10 +117,10 @@ def _format_items(items: Sequence[str]) -> str:
     )
 
 
-def _format_node_count(nodes: int, singular: str, plural: str, such: str = "") -> str:
-    noun = f"{such} node".lstrip()
-    return (
-        f"only {format_quantity(nodes, noun)} {singular if nodes == 1 else plural}"
-        if nodes
-        else f"no {noun} {singular}"
-    )
+def _format_node_count(nodes: int, singular: str, plural: str, qualifier: str = "") -> str:
+    """Return "no node is" or "only 2 matching nodes are", given the two forms of the verb."""
+    noun = f"{qualifier} node".lstrip()
+    if not nodes:
+        return f"no {noun} {singular}"
+    verb = singular if nodes == 1 else plural
+    return f"only {format_quantity(nodes, noun)} {verb}"

@@ -44,7 +44,9 @@ class NodeCapacity:
 class NodePool:
     """The capacity and labels of all nodes, as arrays.
 
-    Columns are nodes, ordered by id. Rows are resources, the scarcest first.
+    In a capacity table, columns are nodes, ordered by id. Rows are resources, the scarcest first. A
+    mask has one bool per node. The tables are ``_total``, ``_free`` (now) and ``_coming`` (what
+    jobs are about to free, less what is claimed).
     """
 
     def __init__(self, nodes: Sequence[NodeCapacity]) -> None:
@@ -52,32 +54,34 @@ class NodePool:
         self._columns = {node.id: column for column, node in enumerate(self.nodes)}
         names = [node.name for node in nodes if node.name]
         self._has_siblings = len(set(names)) < len(names)  # some machine has several workers
-        self._rows = sort_scarcest_first({name for node in nodes for name in node.total})
-        self._total = self._table([node.total for node in self.nodes])
-        self._free = self._table([node.free for node in self.nodes])
+        self._resource_names = sort_scarcest_first({name for node in nodes for name in node.total})
+        self._total = self._build_table([node.total for node in self.nodes])
+        self._free = self._build_table([node.free for node in self.nodes])
         # What jobs are about to free, less what is claimed.
         self._coming = np.zeros_like(self._free)
-        # Caches, since many jobs have the same needs.
-        self._values: dict[tuple[str, ...], tuple[list[tuple[str, ...]], IndexArray]] = {}
         self.gpus_by_type: Counter[str] = Counter()
-        for node in (node for node in nodes if node.total.get(GPUS)):
-            self.gpus_by_type[get_label(node.labels, GPU_TYPE)] += int(node.total[GPUS])
+        for node in nodes:
+            if node.total.get(GPUS):
+                self.gpus_by_type[get_label(node.labels, GPU_TYPE)] += int(node.total[GPUS])
+        # The rest are caches, since many jobs have the same needs.
+        self._label_groups: dict[tuple[str, ...], tuple[list[tuple[str, ...]], IndexArray]] = {}
         self._vectors: dict[NodeRequirements, tuple[float, ...]] = {}
-        self._demands: dict[NodeRequirements, tuple[CapacityTable, NodeMask]] = {}
-        self._matching: dict[NodeSelector, NodeMask] = {}
-        self._large: dict[NodeRequirements, NodeMask] = {}
-        self._largest: dict[bool, dict[NodeSelector, Capacity]] = {True: {}, False: {}}
+        self._thresholds: dict[NodeRequirements, tuple[CapacityTable, NodeMask]] = {}
+        self._matching_masks: dict[NodeSelector, NodeMask] = {}
+        self._large_enough_masks: dict[NodeRequirements, NodeMask] = {}
+        self._largest_free: dict[NodeSelector, Capacity] = {}
+        self._largest_total: dict[NodeSelector, Capacity] = {}
 
     def __contains__(self, node_id: str) -> bool:
         return node_id in self._columns
 
     def snapshot(self) -> NodePool:
+        """Return a copy in which capacity can be taken and freed without changing this pool."""
         other = copy.copy(self)
-        other._free, other._coming, other._largest = (
-            self._free.copy(),
-            self._coming.copy(),
-            {True: {}, False: {}},
-        )
+        other._free = self._free.copy()
+        other._coming = self._coming.copy()
+        other._largest_free = {}
+        other._largest_total = {}
         return other
 
     def outlook(self) -> NodePool:
@@ -93,9 +97,16 @@ class NodePool:
         barred: Collection[str] = (),
         kept: CapacityTable | None = None,
     ) -> NodeMask:
-        """Return the nodes that have unclaimed capacity now, besides ``kept``."""
-        free = self._free + np.minimum(self._coming, 0.0)
-        nodes = self._hold(free if kept is None else np.minimum(free, self._free - kept), need)
+        """Return the nodes on which ``need`` fits now without touching claimed capacity.
+
+        ``barred``: ids of nodes to leave out. ``kept``: capacity that must stay free for
+        reservations.
+        """
+        # Only claims count here. Capacity that is about to be freed is not usable yet.
+        usable = self._free + np.minimum(self._coming, 0.0)
+        if kept is not None:
+            usable = np.minimum(usable, self._free - kept)
+        nodes = self._mask_sufficient(usable, need)
         return nodes & ~self.mask(barred) if barred else nodes
 
     def take(
@@ -109,86 +120,95 @@ class NodePool:
         machines: Collection[str] = (),
         warm: Collection[str] = (),
     ) -> list[str] | None:
-        """Reserve capacity on ``count`` nodes of one domain and return their ids, or None if too
-        few have enough.
+        """Take capacity on ``count`` nodes of one domain. Return their ids, or None if too few fit.
 
-        Prefers the nodes with the least capacity left (best fit), then lower ids. Chooses
-        ``avoided`` nodes last. Prefers a domain that also has capacity for ``spares``. ``among``:
-        from ``nodes_with_capacity``. ``preferred`` nodes come before the best fit, and so does
-        spreading the job over machines. ``machines``: the name of each node that it already has.
-        ``warm`` nodes beat only the best fit.
+        ``among``: the nodes to choose from, from ``nodes_with_capacity``. The criteria, in order:
+
+        1. nodes that are not ``avoided``, 2. ``preferred`` nodes, 3. spreading the job over
+        machines, 4. ``warm`` nodes, 5. the least capacity left (best fit), 6. lower ids.
+
+        ``machines``: the name of each node that the job already has. Unless it has preferred nodes,
+        a domain goes first that also has capacity for ``spares``.
         """
         fitting = self.nodes_with_capacity(need) if among is None else among
-        first: list[NodeMask | IndexArray] = [~self.mask(preferred)] if preferred else []
-        cold = [~self.mask(warm)] if warm else []
+        # Each sort key has one value per node, and lower is better.
+        sort_keys: list[NodeMask | IndexArray] = [~self.mask(preferred)] if preferred else []
+        cold_keys = [~self.mask(warm)] if warm else []
         if self._has_siblings:
-            first.append(
-                self._count_siblings(
-                    fitting, np.vstack([self.mask(avoided), *first, *cold, self._free]), machines
-                )
-            )
-        first += cold
-        by = np.vstack([*first, self._free], dtype=np.float64) if first else None
+            other_criteria = self._stack_above_free([self.mask(avoided), *sort_keys, *cold_keys])
+            sort_keys.append(self._count_siblings(fitting, other_criteria, machines))
+        sort_keys += cold_keys
+        by = self._stack_above_free(sort_keys) if sort_keys else None
+        wanted_spares = 0 if preferred else spares
         for selector in need.selector.choices():
             if self.most(fitting, selector) >= count:
-                ids = self._ids(
-                    self._choose(
-                        fitting, selector, count, self.mask(avoided), 0 if preferred else spares, by
-                    )
+                columns = self._choose_columns(
+                    fitting, selector, count, self.mask(avoided), wanted_spares, by
                 )
-                self._add(self._free, ((need, node_id) for node_id in ids), -1.0)
+                ids = self._get_ids(columns)
+                self._add_capacity(self._free, ((need, node_id) for node_id in ids), sign=-1.0)
                 return ids
         return None
 
+    def _stack_above_free(self, sort_keys: list[NodeMask | IndexArray]) -> CapacityTable:
+        """Return one row for each sort key, then the rows of the free capacity."""
+        rows = np.vstack([*sort_keys, self._free])
+        return rows.astype(np.float64, copy=False)
+
     def give_back(self, seats: Iterable[tuple[NodeRequirements, str]]) -> None:
-        """Free capacity on these nodes, as far as they are in the pool."""
-        self._add(self._free, seats, 1.0)
+        """Free capacity for each pair of need and node id. Ignore nodes outside the pool."""
+        self._add_capacity(self._free, seats, sign=1.0)
 
     def expect(self, need: NodeRequirements, ids: Iterable[str]) -> None:
         """Note that capacity on these nodes becomes free soon, or is no longer claimed."""
-        self._add(self._coming, ((need, node_id) for node_id in ids), 1.0)
+        self._add_capacity(self._coming, ((need, node_id) for node_id in ids), sign=1.0)
 
     def claim(self, need: NodeRequirements, ids: Iterable[str]) -> None:
         """Keep capacity on these nodes from everyone, including capacity that is not free yet."""
-        self._add(self._coming, ((need, node_id) for node_id in ids), -1.0)
+        self._add_capacity(self._coming, ((need, node_id) for node_id in ids), sign=-1.0)
 
     def domains(self, nodes: NodeMask, selector: NodeSelector, count: int) -> list[list[str]]:
         """Return the ids of these nodes, for each domain that has at least ``count`` of them."""
-        numbers = self._numbered(selector.same)[1]
+        _, domain_of_node = self._group_by_labels(selector.same)
+        domain_sizes = np.bincount(domain_of_node[nodes])
         return [
-            self._ids(np.flatnonzero(nodes & (numbers == each)))
-            for each in np.flatnonzero(np.bincount(numbers[nodes]) >= count)
+            self._get_ids(np.flatnonzero(nodes & (domain_of_node == domain)))
+            for domain in np.flatnonzero(domain_sizes >= count)
         ]
 
     def nearest(self, need: NodeRequirements, count: int, barred: Collection[str]) -> list[str]:
-        """Return the ``count`` nodes of one domain that lack the least for ``need``; none if too
-        few are large enough.
+        """Return the ids of the ``count`` nodes of one domain that lack the least for ``need``.
+
+        The list is empty if too few nodes are large enough, even when idle.
         """
-        able = self._able(need) & ~self.mask(barred)
-        if self.most(able, need.selector) < count:
+        eligible = self._mask_large_enough(need) & ~self.mask(barred)
+        if self.most(eligible, need.selector) < count:
             return []
         lacking = np.maximum(np.array(self.vector(need))[:, None] - self._free, 0.0)
-        return self._ids(self._choose(able, need.selector, count, ~able, 0, lacking))
+        columns = self._choose_columns(
+            eligible, need.selector, count, avoided=~eligible, spares=0, by=lacking
+        )
+        return self._get_ids(columns)
 
     def needed_of(self, now: NodePool, need: NodeRequirements, ids: Sequence[str]) -> CapacityTable:
-        """Return how much of the capacity that is free ``now`` must stay free, so that ``need``
-        loses nothing on these nodes of an outlook.
+        """Return what must stay free in the pool ``now`` for a later start of ``need``.
+
+        This pool is the outlook at that start, and ``ids`` are the nodes that the job will use.
         """
-        return np.maximum(
-            np.array(self.vector(need))[:, None] - (self._free - now._free), 0.0
-        ) * self.mask(ids)
+        needed = np.array(self.vector(need))[:, None]
+        freed_meanwhile = self._free - now._free
+        return np.maximum(needed - freed_meanwhile, 0.0) * self.mask(ids)
 
     def vector(self, need: NodeRequirements) -> tuple[float, ...]:
-        """Return the amounts in the order of the rows."""
-        found = self._vectors.get(need)
-        if found is None:
-            found = self._vectors[need] = tuple(
-                float(need.capacity.get(name, 0.0)) for name in self._rows
-            )
-        return found
+        """Return how much of each resource ``need`` takes on one node, in the order of the rows."""
+        amounts = self._vectors.get(need)
+        if amounts is None:
+            amounts = tuple(float(need.capacity.get(name, 0.0)) for name in self._resource_names)
+            self._vectors[need] = amounts
+        return amounts
 
     def free_on(self, node_id: str) -> list[float]:
-        """Like ``vector``, for the free capacity of a node."""
+        """Return how much of each resource a node has free, in the order of the rows."""
         return list(self._free[:, self._columns[node_id]].tolist())
 
     def node(self, node_id: str) -> NodeCapacity:
@@ -198,6 +218,7 @@ class NodePool:
         return get_label(self.node(node_id).labels, GPU_TYPE)
 
     def places(self, ids: Sequence[str], first_index: int) -> tuple[NodePlace, ...]:
+        """Return these nodes as the places of an attempt, numbered from ``first_index``."""
         nodes = map(self.node, ids)
         return tuple(
             NodePlace(index, node.id, node.name, node.labels.get("rack", ""))
@@ -208,37 +229,39 @@ class NodePool:
         """Return the ids of all nodes on which a job of ``count`` nodes could run."""
         return {
             node_id
-            for domain in self.domains(self._able(need), need.selector, count)
+            for domain in self.domains(self._mask_large_enough(need), need.selector, count)
             for node_id in domain
         }
 
     def matching(self, selector: NodeSelector) -> int:
         """Return how many nodes have the right labels."""
-        return int(np.count_nonzero(self._matches(selector)))
+        return int(np.count_nonzero(self._mask_matching(selector)))
 
     def large_enough(self, need: NodeRequirements) -> int:
         """Return how many nodes have the right labels, and are large enough when idle."""
-        return int(np.count_nonzero(self._able(need)))
+        return int(np.count_nonzero(self._mask_large_enough(need)))
 
     def large_enough_in_domain(self, need: NodeRequirements) -> int:
         """Like ``large_enough``, but in one domain."""
-        return self.most(self._able(need), need.selector)
+        return self.most(self._mask_large_enough(need), need.selector)
 
     def fitting(self, need: NodeRequirements) -> int:
         """Return how many nodes of one domain have enough free now, including reserved ones."""
-        return self.most(self._hold(self._free, need), need.selector)
+        return self.most(self._mask_sufficient(self._free, need), need.selector)
 
     def largest(self, selector: NodeSelector, *, free: bool) -> Capacity:
-        """Return the largest total or free capacity of a matching node, compared by the scarcest
-        resource first.
+        """Return the ``free`` or else the total capacity of the matching node that has the most.
+
+        Nodes are compared by the scarcest resource first.
         """
-        known = self._largest[free]
-        if selector not in known:
-            table = (self._free if free else self._total)[:, self._matches(selector)]
-            known[selector] = dict(
-                zip(self._rows, table[:, np.lexsort(table[::-1])[-1]].tolist(), strict=True)
-            )
-        return known[selector]
+        cached = self._largest_free if free else self._largest_total
+        if selector not in cached:
+            table = self._free if free else self._total
+            matching = table[:, self._mask_matching(selector)]
+            best_column = np.lexsort(matching[::-1])[-1]  # for lexsort, the last row counts most
+            amounts = matching[:, best_column].tolist()
+            cached[selector] = dict(zip(self._resource_names, amounts, strict=True))
+        return cached[selector]
 
     @cached_property
     def label_names(self) -> set[str]:
@@ -246,18 +269,21 @@ class NodePool:
 
     def values(self, name: str) -> dict[str, int]:
         """Return how many nodes have each value of a label."""
-        values, numbers = self._numbered((name,))
+        values, group_of_node = self._group_by_labels((name,))
         return {
             value: count
-            for (value,), count in zip(values, np.bincount(numbers).tolist(), strict=True)
+            for (value,), count in zip(values, np.bincount(group_of_node).tolist(), strict=True)
             if value
         }
 
     def _count_siblings(
         self, fitting: NodeMask, by: CapacityTable, machines: Collection[str]
     ) -> IndexArray:
-        """Return for each fitting node how many nodes of its machine the job would have before it,
-        if it takes them in the order ``by``.
+        """Return for each fitting node how many nodes of its machine the job would have before it.
+
+        Sorting by that count spreads a job over machines. The job takes nodes in the order of the
+        sort keys ``by``, whose first row counts most. ``machines``: the name of each node that it
+        has.
         """
         taken = Counter(machines)
         counts = np.zeros(len(self.nodes), np.intp)
@@ -268,7 +294,7 @@ class NodePool:
             taken[name] += 1
         return counts
 
-    def _choose(
+    def _choose_columns(
         self,
         fitting: NodeMask,
         selector: NodeSelector,
@@ -277,98 +303,111 @@ class NodePool:
         spares: int,
         by: CapacityTable | None = None,
     ) -> IndexArray:
-        """Rank the nodes ``by`` their free capacity, and return those of the domain that first
-        reaches ``count``.
+        """Return the columns of the ``count`` best fitting nodes of one domain.
 
-        One must be that large.
+        Nodes rank by the rows of ``by``, the lowest first, and ``avoided`` ones last. The default
+        is their free capacity. Along that ranking, the domain wins that first has ``count`` nodes.
+        At least one must be that large. Domains with room for ``spares`` go first.
         """
         columns = np.flatnonzero(fitting)
         by = self._free if by is None else by
         # The last key counts most; ties keep the order of ids.
         ranked = columns[np.lexsort((*by[::-1, columns], avoided[columns]))]
-        values, numbers = self._numbered(selector.same)
-        if len(values) == 1:
+        domain_labels, domain_of_node = self._group_by_labels(selector.same)
+        if len(domain_labels) == 1:
             return ranked[:count]
-        domains = numbers[ranked]
+        domains = domain_of_node[ranked]
         sizes = np.bincount(domains)
-        with_spares = np.flatnonzero(np.bincount(domains[~avoided[ranked]]) >= count + spares)
+        sizes_without_avoided = np.bincount(domains[~avoided[ranked]])
+        with_spares = np.flatnonzero(sizes_without_avoided >= count + spares)
         candidates = with_spares if len(with_spares) else np.flatnonzero(sizes >= count)
-        complete_at = np.argsort(domains, kind="stable")[
-            (np.cumsum(sizes) - sizes)[candidates] + count - 1
-        ]
-        return np.asarray(ranked[domains == domains[complete_at.min()]][:count])
+        # Find the position in the ranking at which each candidate has its last needed node.
+        positions_by_domain = np.argsort(domains, kind="stable")
+        domain_starts = np.cumsum(sizes) - sizes
+        complete_at = positions_by_domain[domain_starts[candidates] + count - 1]
+        best_domain = domains[complete_at.min()]
+        return np.asarray(ranked[domains == best_domain][:count])
 
-    def _add(
-        self, table: CapacityTable, seats: Iterable[tuple[NodeRequirements, str]], sign: float
+    def _add_capacity(
+        self, table: CapacityTable, allocations: Iterable[tuple[NodeRequirements, str]], sign: float
     ) -> None:
-        known = [
+        """For each pair of need and node id, add the need times ``sign`` to that node in ``table``.
+
+        Nodes that are not in the pool are ignored.
+        """
+        changes = [
             (self._columns[node_id], self.vector(need))
-            for need, node_id in seats
+            for need, node_id in allocations
             if node_id in self._columns
         ]
-        if known:
-            columns, amounts = zip(*known, strict=True)
+        if changes:
+            columns, amounts = zip(*changes, strict=True)
             np.add.at(table.T, list(columns), sign * np.array(amounts))
-            self._largest[True].clear()
+            self._largest_free.clear()
 
-    def _ids(self, columns: IndexArray) -> list[str]:
+    def _get_ids(self, columns: IndexArray) -> list[str]:
         return [self.nodes[column].id for column in columns.tolist()]
 
     def most(self, nodes: NodeMask, selector: NodeSelector) -> int:
         """Return the largest number of these nodes that share a domain."""
-        values, numbers = self._numbered(selector.same)
-        return int(
-            np.count_nonzero(nodes)
-            if len(values) < 2
-            else np.bincount(numbers[nodes], minlength=1).max()
-        )
+        domain_labels, domain_of_node = self._group_by_labels(selector.same)
+        if len(domain_labels) < 2:
+            return int(np.count_nonzero(nodes))
+        return int(np.bincount(domain_of_node[nodes], minlength=1).max())
 
-    def _able(self, need: NodeRequirements) -> NodeMask:
-        if need not in self._large:
-            self._large[need] = self._hold(self._total, need)
-        return self._large[need]
+    def _mask_large_enough(self, need: NodeRequirements) -> NodeMask:
+        """Return the nodes that have the right labels, and are large enough when idle."""
+        if need not in self._large_enough_masks:
+            self._large_enough_masks[need] = self._mask_sufficient(self._total, need)
+        return self._large_enough_masks[need]
 
-    def _matches(self, selector: NodeSelector) -> NodeMask:
-        if selector not in self._matching:
+    def _mask_matching(self, selector: NodeSelector) -> NodeMask:
+        """Return the nodes whose labels the selector accepts."""
+        if selector not in self._matching_masks:
             mask = np.ones(len(self.nodes), bool)
             for name in selector.names:
-                values, numbers = self._numbered((name,))
-                mask &= np.array([selector.allows(name, value) for (value,) in values], bool)[
-                    numbers
-                ]
-            self._matching[selector] = mask
-        return self._matching[selector]
+                # Ask the selector once for each value of the label, not for each node.
+                values, group_of_node = self._group_by_labels((name,))
+                is_allowed = np.array([selector.allows(name, value) for (value,) in values], bool)
+                mask &= is_allowed[group_of_node]
+            self._matching_masks[selector] = mask
+        return self._matching_masks[selector]
 
-    def _numbered(self, names: tuple[str, ...]) -> tuple[list[tuple[str, ...]], IndexArray]:
-        """Return the combinations of values that these labels have, and for each node the number of
-        its combination.
+    def _group_by_labels(self, names: tuple[str, ...]) -> tuple[list[tuple[str, ...]], IndexArray]:
+        """Group the nodes that agree in these labels.
+
+        Return the label values of each group, and for each node the number of its group.
         """
-        if names not in self._values:
-            seen: dict[tuple[str, ...], int] = {}
-            numbers = [
-                seen.setdefault(tuple([get_label(node.labels, name) for name in names]), len(seen))
-                for node in self.nodes
-            ]
-            self._values[names] = list(seen), np.array(numbers, np.intp)
-        return self._values[names]
+        if names not in self._label_groups:
+            group_numbers: dict[tuple[str, ...], int] = {}
+            group_of_node = []
+            for node in self.nodes:
+                values = tuple([get_label(node.labels, name) for name in names])
+                group_of_node.append(group_numbers.setdefault(values, len(group_numbers)))
+            self._label_groups[names] = list(group_numbers), np.array(group_of_node, np.intp)
+        return self._label_groups[names]
 
     def mask(self, ids: Iterable[str]) -> NodeMask:
+        """Return the mask of the nodes with these ids. Ignore ids that are not in the pool."""
         mask = np.zeros(len(self.nodes), bool)
         mask[[self._columns[node_id] for node_id in ids if node_id in self._columns]] = True
         return mask
 
-    def _table(self, capacities: Sequence[Capacity]) -> CapacityTable:
-        return np.array(
-            [[capacity.get(name, 0.0) for capacity in capacities] for name in self._rows], float
-        ).reshape(len(self._rows), len(capacities))
+    def _build_table(self, capacities: Sequence[Capacity]) -> CapacityTable:
+        """Return a table with one row per resource, and one column per item of ``capacities``."""
+        names = self._resource_names
+        rows = [[capacity.get(name, 0.0) for capacity in capacities] for name in names]
+        return np.array(rows, float).reshape(len(names), len(capacities))  # 2D even if it is empty
 
-    def _hold(self, table: CapacityTable, need: NodeRequirements) -> NodeMask:
-        """Return the nodes that match, and have enough of everything in ``table``."""
-        known = self._demands.get(need)
-        if known is None:
-            least = np.array(
-                [amount - ROUNDING if amount else -np.inf for amount in self.vector(need)]
-            ).reshape(-1, 1)
-            exists = all(name in self._rows for name, amount in need.amounts if amount)
-            known = self._demands[need] = least, self._matches(need.selector) & exists
-        return np.asarray(np.logical_and.reduce(table >= known[0]) & known[1])
+    def _mask_sufficient(self, table: CapacityTable, need: NodeRequirements) -> NodeMask:
+        """Return the nodes that have the right labels, and enough of everything in ``table``."""
+        cached = self._thresholds.get(need)
+        if cached is None:
+            # A resource that is not needed must not rule out a node, even if its amount is
+            # negative.
+            least = [amount - ROUNDING if amount else -np.inf for amount in self.vector(need)]
+            all_exist = all(name in self._resource_names for name, amount in need.amounts if amount)
+            cached = np.array(least).reshape(-1, 1), self._mask_matching(need.selector) & all_exist
+            self._thresholds[need] = cached
+        minimums, matching = cached
+        return np.asarray(np.logical_and.reduce(table >= minimums) & matching)

@@ -33,36 +33,48 @@ _KEY = attrgetter("key")
 
 
 class _QuotaUsage(NamedTuple):
-    left: Callable[[int], GpuCounts]  # of the quota, after so many jobs
-    # By job that borrows: its nodes within the quota, if it can shrink to them.
+    """How a project's quota is shared out among its jobs, in the project's order."""
+
+    # Returns the GPUs that are left of each quota after the first N jobs.
+    left: Callable[[int], GpuCounts]
+    # For each job that borrows: how many of its nodes the quota covers, if it can shrink to them.
     borrowed: dict[RunningJob, int]
 
 
-class QuotaAccount:
-    """One project and its ``holders``, in the project's order.
+class _UnassignedGpus(NamedTuple):
+    """The GPUs that are in no quota: how many in all, and how many at most of each type."""
 
-    ``types``: the GPU type of each node.
+    total: float
+    by_type: GpuCounts
+
+
+class QuotaAccount:
+    """One project's use of GPUs, measured against its quota and its limit.
+
+    ``holders``: its jobs that hold nodes, in the project's order. ``used``: their GPUs. ``types``:
+    the GPU type of each node.
     """
 
     def __init__(
         self, project: Project, holders: Iterable[RunningJob], types: Mapping[str, str]
     ) -> None:
         self.project = project
-        self._types = types
+        self._gpu_type_by_node = types
         self.holders = sorted(holders, key=_KEY)
         self.used: float = sum(map(attrgetter("gpus"), self.holders))
-        self._evicted = 0.0  # GPUs that victims still hold
-        self._guaranteed = sum(project.quota.values())
+        self._evicted_gpus = 0.0  # GPUs that victims still hold
+        self._guaranteed_gpus = sum(project.quota.values())
+        # True if no quota of the project names a GPU type.
         self.untyped = project.quota.keys() <= {ANY_TYPE}
-        self._walked: _QuotaUsage | None = None
-        self._firm: Counter[str] | None = None
+        self._cached_usage: _QuotaUsage | None = None
+        self._cached_unpreemptible: Counter[str] | None = None
 
     def add(self, holder: RunningJob) -> None:
         insort(self.holders, holder, key=_KEY)
         self.used += holder.gpus
-        self._walked = None
-        if self._firm is not None and not holder.preemptible:
-            self._firm.update(self._by_type(holder, holder.nodes))
+        self._cached_usage = None
+        if self._cached_unpreemptible is not None and not holder.preemptible:
+            self._cached_unpreemptible.update(self._count_gpus_by_type(holder, holder.nodes))
 
     def remove(self, holder: RunningJob, nodes: Collection[str]) -> None:
         """Stop counting these nodes of a holder.
@@ -71,11 +83,12 @@ class QuotaAccount:
         """
         self.holders.remove(holder)
         self.used -= holder.gpus
-        self._evicted += holder.need.gpus * len(nodes)
-        self._walked = self._firm = None
-        rest = tuple(node for node in holder.nodes if node not in nodes)
-        if rest:
-            self.add(replace(holder, nodes=rest, idle=frozenset(), stays=True))
+        self._evicted_gpus += holder.need.gpus * len(nodes)
+        self._cached_usage = None
+        self._cached_unpreemptible = None
+        kept_nodes = tuple(node for node in holder.nodes if node not in nodes)
+        if kept_nodes:
+            self.add(replace(holder, nodes=kept_nodes, idle=frozenset(), stays=True))
 
     @property
     def below_limit(self) -> float:
@@ -83,122 +96,138 @@ class QuotaAccount:
 
         A victim counts until it has left, because it may turn out unable to.
         """
-        return (
-            math.inf
-            if self.project.limit is None
-            else self.project.limit - self.used - self._evicted
-        )
+        if self.project.limit is None:
+            return math.inf
+        return self.project.limit - self.used - self._evicted_gpus
 
     def share(self, change: float = 0.0) -> float:
         """Return the borrowed GPUs per weight, after a ``change`` of the usage."""
-        return max(0.0, self.used + change - self._guaranteed) / self.project.weight
+        return max(0.0, self.used + change - self._guaranteed_gpus) / self.project.weight
 
     def quota_left(self, key: QueueKey) -> GpuCounts:
-        """Return by quota what the jobs up to ``key`` leave."""
-        return self._walk().left(bisect_right(self.holders, key, key=_KEY))
+        """Return the GPUs of each quota that are left for a job at the queue position ``key``."""
+        jobs_ahead = bisect_right(self.holders, key, key=_KEY)
+        return self._get_usage().left(jobs_ahead)
 
     def borrows(self, holder: RunningJob) -> bool:
         """Return whether the quota does not cover a job. It covers none without GPUs."""
         return (
             not self.project.quota
             or (holder.preemptible and not holder.gpus)
-            or holder in self._walk().borrowed
+            or holder in self._get_usage().borrowed
         )
 
     def has_no_quota_for(self, holder: RunningJob) -> bool:
         """Return whether all GPUs of a job are of types that the project can only borrow."""
         return not any(
             self.project.quota.get(name)
-            for name in self._by_quota(self._by_type(holder, holder.nodes))
+            for name in self._sum_by_quota(self._count_gpus_by_type(holder, holder.nodes))
         )
 
     def covered(self, holder: RunningJob) -> int:
         """Return how many nodes of a borrower are within the quota."""
-        return self._walk().borrowed.get(holder, 0)
+        return self._get_usage().borrowed.get(holder, 0)
 
     @property
     def unpreemptible_gpus(self) -> Counter[str]:
         """The GPUs of the jobs that cannot be preempted, by type."""
-        if self._firm is None:
-            self._firm = Counter()
+        if self._cached_unpreemptible is None:
+            self._cached_unpreemptible = Counter()
             for holder in filterfalse(attrgetter("preemptible"), self.holders):
-                self._firm.update(self._by_type(holder, holder.nodes))
-        return self._firm
+                self._cached_unpreemptible.update(self._count_gpus_by_type(holder, holder.nodes))
+        return self._cached_unpreemptible
 
     def firm_left(self) -> GpuCounts:
         """Return by quota what is left for more jobs that cannot be preempted."""
-        return self._walk().left(0)
+        return self._get_usage().left(0)
 
-    def _walk(self) -> _QuotaUsage:
-        if self._walked is None:
-            left = _subtract_gpus(self.project.quota, self._by_quota(self.unpreemptible_gpus))
-            self._walked = (
-                _walk_one_quota(self.holders, left.get(ANY_TYPE, 0.0))
-                if self.untyped
-                else self._walk_by_type(left)
-            )
-        return self._walked
+    def _get_usage(self) -> _QuotaUsage:
+        """Return how the quota is shared out. Compute it only if the holders have changed."""
+        if self._cached_usage is None:
+            # The jobs that cannot be preempted come first.
+            left = _subtract_gpus(self.project.quota, self._sum_by_quota(self.unpreemptible_gpus))
+            if self.untyped:
+                self._cached_usage = _assign_single_quota(self.holders, left.get(ANY_TYPE, 0.0))
+            else:
+                self._cached_usage = self._assign_typed_quotas(left)
+        return self._cached_usage
 
-    def _walk_by_type(self, left: GpuCounts) -> _QuotaUsage:
-        lefts = [left]
+    def _assign_typed_quotas(self, left: GpuCounts) -> _QuotaUsage:
+        """Give the GPUs that are ``left`` of the quotas to the preemptible jobs, in their order."""
+        left_after = [left]  # item N is what the first N jobs leave
         borrowed = dict[RunningJob, int]()
         for holder in self.holders:
             if holder.preemptible:
-                covered, left = self._cover(left, holder)
+                covered, left = self._cover_job(left, holder)
                 if covered < len(holder.training):
                     borrowed[holder] = covered
-            lefts.append(left)
-        return _QuotaUsage(lefts.__getitem__, borrowed)
+            left_after.append(left)
+        return _QuotaUsage(left_after.__getitem__, borrowed)
 
-    def _cover(self, left: GpuCounts, holder: RunningJob) -> tuple[int, GpuCounts]:
+    def _cover_job(self, left: GpuCounts, holder: RunningJob) -> tuple[int, GpuCounts]:
         """Return how many training nodes of a job the quotas cover, and what is left of them.
 
         Idle spares never displace a job.
         """
+        if not holder.gpus:
+            return 0, left
         size = len(holder.training)
-        for count in range(size, size - holder.surplus - 1, -1) if holder.gpus else ():
-            used = self._by_quota(self._by_type(holder, holder.training[:count]))
+        smallest_size = size - holder.surplus
+        # Try all its nodes first, then each size that it can shrink to.
+        for count in range(size, smallest_size - 1, -1):
+            used = self._sum_by_quota(self._count_gpus_by_type(holder, holder.training[:count]))
             if all(left.get(name, 0.0) >= gpus for name, gpus in used.items()):
                 return count, _subtract_gpus(left, used)
         return 0, left
 
-    def _by_type(self, holder: RunningJob, nodes: Iterable[str]) -> GpuCounts:
+    def _count_gpus_by_type(self, holder: RunningJob, nodes: Iterable[str]) -> GpuCounts:
         gpus: dict[str, float] = {}
         for node in nodes:
-            kind = self._types.get(node, "")
-            gpus[kind] = gpus.get(kind, 0.0) + holder.need.gpus
+            gpu_type = self._gpu_type_by_node.get(node, "")
+            gpus[gpu_type] = gpus.get(gpu_type, 0.0) + holder.need.gpus
         return gpus
 
-    def _by_quota(self, by_type: GpuCounts) -> GpuCounts:
+    def _sum_by_quota(self, by_type: GpuCounts) -> GpuCounts:
+        """Turn GPUs by type into GPUs by the name of the quota that they count against."""
         gpus: Counter[str] = Counter()
-        for kind, count in by_type.items():
-            gpus.update({self.project.quota_name(kind): count})
+        for gpu_type, count in by_type.items():
+            gpus.update({self.project.quota_name(gpu_type): count})
         return gpus
 
 
-def _walk_one_quota(holders: Sequence[RunningJob], left: float) -> _QuotaUsage:
-    """Like ``QuotaAccount._walk_by_type``.
+def _assign_single_quota(holders: Sequence[RunningJob], left: float) -> _QuotaUsage:
+    """Give the ``left`` GPUs of a quota for any GPU type to the preemptible jobs, in their order.
 
-    It runs after each change, so it loops only from the first borrower until nothing is left.
+    This is the fast form of ``QuotaAccount._assign_typed_quotas``. It runs after each change, so it
+    loops only from the first borrower until nothing is left.
     """
-    lefts = list(accumulate(map(attrgetter("lendable"), holders), sub, initial=left))
-    del lefts[max(1, bisect_right(lefts, 0.0, key=neg)) :]
-    borrowed = dict.fromkeys(filter(attrgetter("lendable"), holders[len(lefts) - 1 :]), 0)
-    for holder in holders[len(lefts) - 1 :]:
-        left = lefts[-1]
+    # Item N is what the first N jobs leave. At first, assume that the quota covers all of them.
+    left_after = list(accumulate(map(attrgetter("lendable"), holders), sub, initial=left))
+    # The values fall, so a binary search finds the first job that overdraws the quota.
+    first_negative = bisect_right(left_after, 0.0, key=neg)
+    covered_count = max(0, first_negative - 1)
+    del left_after[covered_count + 1 :]
+    later_holders = holders[covered_count:]
+    # These borrow all their GPUs, except those that still fit into the remainder.
+    borrowed = dict.fromkeys(filter(attrgetter("lendable"), later_holders), 0)
+    left = left_after[-1]
+    for holder in later_holders:
         if left <= 0:
             break
         if holder.lendable <= left:
             borrowed.pop(holder, None)
             left -= holder.lendable
-        elif (
-            holder.surplus
-            and (count := int(left // holder.need.gpus)) >= len(holder.training) - holder.surplus
-        ):
-            borrowed[holder] = count
-            left -= holder.need.gpus * count
-        lefts.append(left)
-    return _QuotaUsage(lambda count: {ANY_TYPE: lefts[min(count, len(lefts) - 1)]}, borrowed)
+        elif holder.surplus:
+            covered_nodes = int(left // holder.need.gpus)
+            if covered_nodes >= len(holder.training) - holder.surplus:  # it can shrink to them
+                borrowed[holder] = covered_nodes
+                left -= holder.need.gpus * covered_nodes
+        left_after.append(left)
+
+    def get_left(job_count: int) -> GpuCounts:
+        return {ANY_TYPE: left_after[min(job_count, len(left_after) - 1)]}
+
+    return _QuotaUsage(get_left, borrowed)
 
 
 def _subtract_gpus(have: GpuCounts, used: GpuCounts) -> GpuCounts:
@@ -216,20 +245,26 @@ class QuotaAccounts:
         capacity: GpuCounts,
     ) -> None:
         self._rules = rules
-        self._types = types
+        self._gpu_type_by_node = types
         self.capacity = capacity
-        owned: defaultdict[str, list[RunningJob]] = defaultdict(list)
+        holders_by_project: defaultdict[str, list[RunningJob]] = defaultdict(list)
         for holder in holders:
-            owned[holder.project].append(holder)
+            holders_by_project[holder.project].append(holder)
         self.accounts = {
-            name: QuotaAccount(rules.project(name), own, types) for name, own in owned.items()
+            name: QuotaAccount(rules.project(name), jobs, types)
+            for name, jobs in holders_by_project.items()
         }
-        self.with_spares = [holder for own in owned.values() for holder in own if holder.idle]
+        self.with_spares = [
+            holder for jobs in holders_by_project.values() for holder in jobs if holder.idle
+        ]
         self.has_quotas = any(project.quota for project in rules.projects.values())
 
     def of(self, project: str) -> QuotaAccount:
+        """Return the account of a project. Open an empty one if it has none yet."""
         if project not in self.accounts:
-            self.accounts[project] = QuotaAccount(self._rules.project(project), (), self._types)
+            self.accounts[project] = QuotaAccount(
+                self._rules.project(project), (), self._gpu_type_by_node
+            )
         return self.accounts[project]
 
     def by_type(self, account: QuotaAccount, left: GpuCounts) -> GpuCounts:
@@ -237,65 +272,61 @@ class QuotaAccounts:
         return {kind: left.get(account.project.quota_name(kind), 0.0) for kind in self.capacity}
 
     def firm_left(self, account: QuotaAccount) -> GpuCounts:
-        """Return how many more GPUs of each type the project may give to jobs that cannot be
-        preempted.
-        """
+        """Return how many more GPUs of each type a project's unpreemptible jobs may get."""
         if account.project.quota:
             return self.by_type(account, account.firm_left())
-        used: Counter[str] = sum(
-            (
-                other.unpreemptible_gpus
-                for other in self.accounts.values()
-                if not other.project.quota
-            ),
-            Counter(),
-        )
-        in_all, by_type = self.unassigned
+        # All projects without a quota share the GPUs that are in no quota.
+        used: Counter[str] = Counter()
+        for other in self.accounts.values():
+            if not other.project.quota:
+                used += other.unpreemptible_gpus
+        total_left = self.unassigned.total - used.total()
         return {
-            kind: min(in_all - used.total(), gpus - used[kind]) for kind, gpus in by_type.items()
+            gpu_type: min(total_left, gpus - used[gpu_type])
+            for gpu_type, gpus in self.unassigned.by_type.items()
         }
 
     def held_back(self, queue: Sequence[PlacementRequest]) -> dict[str, bool]:
-        """Return the requests of one project that must not start, or a larger one ahead of them
-        would never get its turn.
+        """Return the requests of one project that must wait for a larger one ahead of them.
 
-        They are those that cannot be preempted. Each comes with whether the limit is in the way,
-        and not the quota.
+        Requests that cannot be preempted would use up the quota or the limit for good, so the
+        larger one would never get its turn. The result maps their ids to True if the larger one
+        waits for the limit, and to False if it waits for the quota.
         """
         account = self.of(queue[0].project)
-        held = dict[str, bool]()
         limit = account.project.limit
-        left = self.firm_left(account) if self.has_quotas else {}
-        below_limit = math.inf if limit is None else limit - account.unpreemptible_gpus.total()
-        most = (
-            self.by_type(account, account.project.quota)
-            if account.project.quota
-            else self.unassigned[1]
-        )
-        at_most = math.inf if account.project.quota else self.unassigned[0]
-        # Awaited: GPU types.
-        at_limit = False
-        awaited = set[str]()
-        has = {holder.id: holder.gpus for holder in account.holders}
-        for request in (
-            one
-            for one in queue
-            if one.need.gpus and not (one.replaces or one.only_spares or one.claim)
-        ):
-            gpus = request.need.gpus * request.fewest
-            in_all = gpus + has.get(request.id, 0.0)
+        # These GPUs are still open to jobs that cannot be preempted.
+        quota_left = self.firm_left(account) if self.has_quotas else {}
+        limit_left = math.inf if limit is None else limit - account.unpreemptible_gpus.total()
+        # A request for more than this can never start, so it holds back no other.
+        if account.project.quota:
+            max_by_type = self.by_type(account, account.project.quota)
+            max_total = math.inf
+        else:
+            max_by_type = self.unassigned.by_type
+            max_total = self.unassigned.total
+        gpus_by_job = {holder.id: holder.gpus for holder in account.holders}
+        is_limit_awaited = False
+        awaited_types = set[str]()  # an earlier request waits for the quota of these GPU types
+        must_wait = dict[str, bool]()
+        for request in queue:
+            if not request.need.gpus or request.replaces or request.only_spares or request.claim:
+                continue
+            new_gpus = request.need.gpus * request.fewest
+            total_gpus = new_gpus + gpus_by_job.get(request.id, 0.0)
             if not request.preemptible:
-                kinds = {kind for kind in left if request.need.selector.allows_gpu(kind)}
-                if at_limit or (kinds and kinds <= awaited):
-                    held[request.id] = at_limit
-                elif all(gpus > left[kind] for kind in kinds):
-                    awaited |= {
+                gpu_types = set(filter(request.need.selector.allows_gpu, quota_left))
+                if is_limit_awaited or (gpu_types and gpu_types <= awaited_types):
+                    must_wait[request.id] = is_limit_awaited
+                elif all(new_gpus > quota_left[kind] for kind in gpu_types):
+                    awaited_types |= {
                         kind
-                        for kind in kinds
-                        if in_all <= min(most[kind], self.capacity[kind], at_most)
+                        for kind in gpu_types
+                        if total_gpus <= min(max_by_type[kind], self.capacity[kind], max_total)
                     }
-            at_limit = at_limit or (limit is not None and below_limit < gpus and in_all <= limit)
-        return held
+            if limit is not None and new_gpus > limit_left and total_gpus <= limit:
+                is_limit_awaited = True
+        return must_wait
 
     @cached_property
     def jobs_on(self) -> Counter[str]:
@@ -308,18 +339,18 @@ class QuotaAccounts:
         )
 
     @cached_property
-    def unassigned(self) -> tuple[float, GpuCounts]:
-        """The GPUs that are in no quota: in all, and at most of each type."""
+    def unassigned(self) -> _UnassignedGpus:
+        """The GPUs that are in no project's quota."""
         projects = self._rules.projects.values()
-        by_type = {
-            kind: gpus
-            - sum(
-                project.quota[name]
-                for project in projects
-                if (name := project.quota_name(kind)) != ANY_TYPE
-            )
-            for kind, gpus in self.capacity.items()
-        }
-        return sum(max(0.0, gpus) for gpus in by_type.values()) - sum(
-            project.quota.get(ANY_TYPE, 0) for project in projects
-        ), by_type
+        by_type = {}
+        for gpu_type, gpus in self.capacity.items():
+            in_typed_quotas = 0
+            for project in projects:
+                quota_name = project.quota_name(gpu_type)
+                if quota_name != ANY_TYPE:
+                    in_typed_quotas += project.quota[quota_name]
+            by_type[gpu_type] = gpus - in_typed_quotas
+        # A quota for any type lowers only the total.
+        in_untyped_quotas = sum(project.quota.get(ANY_TYPE, 0) for project in projects)
+        total = sum(max(0.0, gpus) for gpus in by_type.values()) - in_untyped_quotas
+        return _UnassignedGpus(total, by_type)

@@ -1,5 +1,4 @@
-"""Keeps capacity for a job that must wait for others to end, so that smaller jobs cannot starve it
-(backfill).
+"""Backfill: keeps capacity for a waiting job, so smaller jobs cannot starve it.
 
 PURE. A job reserves only the nodes that it will use, and there only what it needs. Others may use
 that capacity if they will make way for it, or end before it can start (Lifka, EASY, 1995).
@@ -37,12 +36,16 @@ class BackfillReservation:
     def admits(self, other: CappedRequest, now: float) -> bool:
         """Return whether a job that is behind may start in the reserved capacity."""
         same_project = other.request.project == self.bid.request.project
+        # The waiting job can preempt it later, unless another project's quota protects it.
         makes_way = (
             other.request.preemptible
             and not other.request.only_spares
             and (not other.in_quota or same_project)
         )
-        return makes_way or now + other.request.longest_run_s <= self.start_at < math.inf
+        if makes_way:
+            return True
+        # Otherwise it must certainly have ended by the reserved start, which must be known.
+        return now + other.request.longest_run_s <= self.start_at < math.inf
 
     @cached_property
     def _ends_needed(self) -> int:
@@ -51,15 +54,15 @@ class BackfillReservation:
         request = self.bid.request
 
         def fits(ended: int) -> bool:
-            pool = self._after(ended)
-            return (
-                pool.most(pool.nodes_with_capacity(need, request.barred), need.selector)
-                >= request.fewest
-            )
+            pool = self._pool_after_ends(ended)
+            free_nodes = pool.nodes_with_capacity(need, request.barred)
+            return pool.most(free_nodes, need.selector) >= request.fewest
 
+        # Binary search for the lowest count with which the job fits.
         return bisect_left(range(len(self._ending) + 1), True, key=fits)
 
-    def _after(self, ended: int) -> NodePool:
+    def _pool_after_ends(self, ended: int) -> NodePool:
+        """Return the pool as it will be when the first ``ended`` jobs of ``_ending`` have ended."""
         pool = self._outlook.outlook()
         pool.give_back(
             (holder.need, node) for holder in self._ending[:ended] for node in holder.nodes
@@ -69,24 +72,27 @@ class BackfillReservation:
     @property
     def start_at(self) -> float:
         """When the job can start, in Unix seconds; infinite if that is unknown."""
-        return (
-            self._ending[self._ends_needed - 1].ends_at
-            if 0 < self._ends_needed <= len(self._ending)
-            else math.inf
-        )
+        if not 0 < self._ends_needed <= len(self._ending):
+            return math.inf
+        last_awaited = self._ending[self._ends_needed - 1]
+        return last_awaited.ends_at
 
     @cached_property
-    def _then(self) -> NodePool:
-        return self._after(self._ends_needed if self.start_at < math.inf else 0)
+    def _pool_at_start(self) -> NodePool:
+        """The pool as it will be at ``start_at``. If that is unknown, no job counts as ended."""
+        return self._pool_after_ends(self._ends_needed if self.start_at < math.inf else 0)
 
     @cached_property
     def nodes(self) -> list[str]:
-        return self._then.nearest(self.bid.need, self.bid.request.fewest, self.bid.request.barred)
+        """The ids of the reserved nodes: those that will be closest to fitting at its start."""
+        return self._pool_at_start.nearest(
+            self.bid.need, self.bid.request.fewest, self.bid.request.barred
+        )
 
     @cached_property
     def kept(self) -> CapacityTable:
         """The free capacity that others must leave."""
-        return self._then.needed_of(self._pool, self.bid.need, self.nodes)
+        return self._pool_at_start.needed_of(self._pool, self.bid.need, self.nodes)
 
 
 def find_barred_nodes(

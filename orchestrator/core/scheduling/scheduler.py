@@ -7,13 +7,17 @@ Invariants
 - A job that does not fit claims capacity from jobs behind it. If that is not enough, it reserves
   capacity.
 - Claimed capacity belongs to the job until it starts, stops waiting, or a victim cannot leave.
+
+A holder is a job that holds nodes, and a victim is a holder that must make room. A claimant is a
+job whose claim waits for its victims to leave. A bid is a request, cut down to the GPUs that it may
+have. A borrower uses GPUs beyond its project's quota.
 """
 
 from __future__ import annotations
 
 import heapq
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from enum import Enum, auto
 from functools import cache, partial
@@ -41,9 +45,10 @@ CONFIRM_S = 2.0  # before victims are asked: Ray may not list capacity yet that 
 CLAIM_S = 1200.0  # for victims to leave; more than a final checkpoint may take
 # These two limit the time of a pass. The next pass does the rest.
 MOST_STARTS = 500
-MOST_SEATS = 10_000  # that the searches for victims look at
-SEARCH_SEATS = 50  # what a search costs besides its seats
-_COMMON = [one.name for one in fields(SchedulerWorkload)]
+MOST_SEATS = 10_000  # preemption candidates that the searches for victims may look at
+SEARCH_SEATS = 50  # each search costs as much as looking at this many more candidates
+_OVERDUE_SHARE = -1.0  # sorts before every real share
+_WORKLOAD_FIELDS = [one.name for one in fields(SchedulerWorkload)]
 WarmNodesByJob = Mapping[str, Sequence[str]]  # see ``ClusterView.warm_nodes``
 
 
@@ -57,9 +62,10 @@ class SchedulingObstacle(Enum):
 
 @dataclass
 class SchedulingResult:
-    """The decisions by job id, and the state after them.
+    """The decisions of one pass by job id, and the nodes and quota accounts after them.
 
-    ``queue``: the requests that got no nodes, in their order.
+    ``placed``: the ids of the nodes that each job gets. ``in_quota``: the ids of the requests that
+    fit into their project's quota. ``queue``: the requests that got no nodes, in their order.
     """
 
     pool: NodePool
@@ -76,310 +82,357 @@ def schedule_jobs(
     requests: Sequence[PlacementRequest],
     holders: Sequence[RunningJob],
     pool: NodePool,
-    types: Mapping[str, str],
+    gpu_types: Mapping[str, str],
     rules: SchedulerConfig,
     now: float,
     warm: WarmNodesByJob | None = None,
 ) -> SchedulingResult:
-    """Decide about all requests.
+    """Decide which requests get nodes, which claim them from other jobs, and which must wait.
 
-    Changes ``pool``. ``types``: the GPU type of each node that has GPUs, also if it takes no jobs.
+    Changes ``pool``. ``gpu_types``: the GPU type of each node that has GPUs, also if it takes no
+    jobs. ``warm``: by job id, the free nodes that are ready to take over that job.
     """
-    return _SchedulerPass(holders, pool, types, rules, now, warm or {}).run(requests)
+    return _SchedulerPass(holders, pool, gpu_types, rules, now, warm or {}).run(requests)
 
 
 class _SchedulerPass:
+    """The working state of one call of ``schedule_jobs``. Start with ``run``."""
+
     def __init__(
         self,
         holders: Sequence[RunningJob],
         pool: NodePool,
-        types: Mapping[str, str],
+        gpu_types: Mapping[str, str],
         rules: SchedulerConfig,
         now: float,
         warm: WarmNodesByJob,
     ) -> None:
-        self._warm = warm
+        self._warm_nodes = warm
         self.pool = pool
         self.rules = rules
         self.now = now
         self.holders = {holder.id: holder for holder in holders if not holder.leaving}
         for holder in holders:
-            if holder.leaving or holder.releasing:
-                pool.expect(holder.need, holder.releasing + holder.nodes * holder.leaving)
-        self.shares = QuotaAccounts(rules, self.holders.values(), types, pool.gpus_by_type)
+            if holder.leaving:
+                pool.expect(holder.need, holder.releasing + holder.nodes)
+            elif holder.releasing:
+                pool.expect(holder.need, holder.releasing)
+        self.shares = QuotaAccounts(rules, self.holders.values(), gpu_types, pool.gpus_by_type)
         self.result = SchedulingResult(pool, self.shares)
-        self._ending = [holder for holder in self.holders.values() if holder.ends_at < math.inf]
+        self._holders_with_known_end = [
+            holder for holder in self.holders.values() if holder.ends_at < math.inf
+        ]
+        # By job id: each claimant as if it held its claimed nodes. Its project pays for them
+        # already.
         self._claimants: dict[str, RunningJob] = {}
-        # Holders and claimants, to check saved claims.
-        self._on_node: dict[str, list[RunningJob]] = {}
-        self._held: dict[str, SchedulingObstacle] = {}
-        self._promised: dict[str, float] = {}  # node: when the minimum run of its victim ends
-        self._gone: dict[str, set[str]] = {}  # victim: the nodes that it leaves
-        self._full: set[tuple[NodeRequirements, int]] = set()
-        self._searched: set[tuple[object, ...]] = set()
+        # The holders and claimants on each claimed node. Saved claims are checked against them.
+        self._holders_by_node: dict[str, list[RunningJob]] = {}
+        # By job id: requests that must wait, so that a larger one ahead of them gets its turn.
+        self._held_back: dict[str, SchedulingObstacle] = {}
+        # By node id: when the minimum run of the victims on that node ends.
+        self._node_free_at: dict[str, float] = {}
+        self._vacated_nodes: dict[str, set[str]] = {}  # by victim's id: the nodes it leaves
+        # Pairs of need and node count for which too few nodes are free.
+        self._needs_without_capacity: set[tuple[NodeRequirements, int]] = set()
+        # Shapes of requests for which another search for victims would be useless.
+        self._searched_shapes: set[tuple[object, ...]] = set()
         # Shapes that found neither capacity nor victims.
-        self._stuck: set[tuple[object, ...]] = set()
-        self._seats = 0
+        self._hopeless_shapes: set[tuple[object, ...]] = set()
+        self._candidates_examined = 0
 
     def run(self, requests: Sequence[PlacementRequest]) -> SchedulingResult:
+        """Serve the requests: replacements first, then those within a quota, then borrowers."""
         ordered = sorted(requests, key=attrgetter("key"))
-        claims = [
-            (request, request.claim)
-            for request in ordered
-            if request.claim is not None and request.claim.binds
-        ]
-        claimed = {node for _, claim in claims for node in claim.nodes}
-        for holder in (
-            [holder for holder in self.holders.values() if not claimed.isdisjoint(holder.nodes)]
-            if claimed
-            else ()
-        ):
-            self._index(holder)
-        for request, claim in claims:
-            if self._is_binding(request, claim):
-                self._book(request, claim)
-        queues: dict[str, list[PlacementRequest]] = {}
-        for request in ordered:
-            if not (
-                request.replaces
-                and self._start(CappedRequest(request, request.need, request.nodes, True), ())
-            ):
-                queues.setdefault(request.project, []).append(request)
-        for name, queue in queues.items():
-            if (self.shares.has_quotas or self.rules.project(name).limit is not None) and not all(
-                one.preemptible for one in queue
-            ):
-                self._held |= {
-                    job_id: SchedulingObstacle.LIMIT if limit else SchedulingObstacle.QUOTA
-                    for job_id, limit in self.shares.held_back(queue).items()
-                }
+        self._continue_saved_claims(ordered)
+        queues = self._serve_replacements(ordered)
+        self._hold_back_requests(queues)
         borrowers = self._serve_quotas(queues) if self.shares.has_quotas else queues
-        self._searched = set()
-        self._stuck = set()
-        for request in self._by_share(borrowers):
-            if request.shape in self._stuck and request.claim is None:
+        # Borrowers may preempt other jobs than requests within a quota, so search afresh.
+        self._searched_shapes = set()
+        self._hopeless_shapes = set()
+        for request in self._order_by_share(borrowers):
+            if request.shape in self._hopeless_shapes and request.claim is None:
                 self.result.queue.append(request)
             else:
-                self._serve(self._bid(request, None), request)
+                self._serve(self._cap_request(request, quota_left=None), request)
         return self.result
+
+    def _continue_saved_claims(self, requests: Sequence[PlacementRequest]) -> None:
+        """Take over the claims of earlier passes that still hold."""
+        claims = [
+            (request, request.claim)
+            for request in requests
+            if request.claim is not None and request.claim.binds
+        ]
+        claimed_nodes = {node for _, claim in claims for node in claim.nodes}
+        if claimed_nodes:
+            for holder in self.holders.values():
+                if not claimed_nodes.isdisjoint(holder.nodes):
+                    self._index_by_node(holder)
+        for request, claim in claims:
+            if self._is_binding(request, claim):
+                self._continue_claim(request, claim)
+
+    def _serve_replacements(
+        self, requests: Sequence[PlacementRequest]
+    ) -> dict[str, list[PlacementRequest]]:
+        """Give free nodes to the jobs that must replace some, whatever their quota and limit.
+
+        Return all requests that still need nodes, by project.
+        """
+        queues: dict[str, list[PlacementRequest]] = {}
+        for request in requests:
+            if request.replaces:
+                bid = CappedRequest(request, request.need, request.nodes, in_quota=True)
+                if self._place(bid, reservations=()):
+                    continue
+            queues.setdefault(request.project, []).append(request)
+        return queues
+
+    def _hold_back_requests(self, queues: dict[str, list[PlacementRequest]]) -> None:
+        """Note the requests that would take the quota or limit that one ahead of them waits for."""
+        for project, queue in queues.items():
+            is_capped = self.shares.has_quotas or self.rules.project(project).limit is not None
+            # Preemptible jobs are never held back, because they can make room later.
+            if not is_capped or all(request.preemptible for request in queue):
+                continue
+            for job_id, is_at_limit in self.shares.held_back(queue).items():
+                self._held_back[job_id] = (
+                    SchedulingObstacle.LIMIT if is_at_limit else SchedulingObstacle.QUOTA
+                )
 
     # order
 
     def _serve_quotas(
         self, queues: dict[str, list[PlacementRequest]]
     ) -> dict[str, list[PlacementRequest]]:
-        """Serve the requests that fit into their quota, and return the others."""
-        rest = {
+        """Serve the requests that fit into their quota, and return the others by project."""
+        # In a project without a quota, every request must borrow.
+        borrowers = {
             name: [] if self.rules.project(name).quota else queue for name, queue in queues.items()
         }
-        fitting = [
-            self._may_fit(queue, rest[name]) for name, queue in queues.items() if not rest[name]
+        quota_queues = [
+            self._filter_by_quota(queue, borrowers[name])
+            for name, queue in queues.items()
+            if not borrowers[name]
         ]
-        for request in heapq.merge(*fitting, key=lambda one: one.key[1:]):
+        for request in heapq.merge(*quota_queues, key=lambda request: request.key.across_projects):
             account = self.shares.of(request.project)
             claimant = self._claimants.get(request.id)
+            # This shortcut keeps long queues fast: an equal request has just got nothing.
             if (
                 account.untyped
-                and request.shape in self._stuck
+                and request.shape in self._hopeless_shapes
                 and request.claim is None
-                and request.id not in self._held
+                and request.id not in self._held_back
             ):
                 self.result.in_quota.add(request.id)
                 self.result.queue.append(request)
                 continue
-            bid = self._bid(request, self.shares.by_type(account, account.quota_left(request.key)))
+            quota_left = self.shares.by_type(account, account.quota_left(request.key))
+            bid = self._cap_request(request, quota_left)
+            # A claimant's bid is never capped, so its account must say whether it borrows.
             if isinstance(bid, CappedRequest) and not (claimant and account.borrows(claimant)):
                 self.result.in_quota.add(request.id)
                 self._serve(bid, request)
             else:
-                rest[request.project].append(request)
-        return rest
+                borrowers[request.project].append(request)
+        return borrowers
 
-    def _may_fit(
-        self, queue: list[PlacementRequest], rest: list[PlacementRequest]
+    def _filter_by_quota(
+        self, queue: list[PlacementRequest], borrowers: list[PlacementRequest]
     ) -> Iterator[PlacementRequest]:
-        """Yield the requests of one project that its quota may cover, and add the others to
-        ``rest``.
+        """Yield the requests of one project that its quota may cover.
 
-        Less is left with each one.
+        Append the others to ``borrowers``.
         """
         account = self.shares.of(queue[0].project)
-        most = math.inf
+        # What is left only shrinks along the queue, so a larger request needs no new lookup.
+        most_gpus_left = math.inf
         for request in queue:
             gpus = request.need.gpus * request.fewest
-            if gpus <= most:
-                most = max(account.quota_left(request.key).values())
+            if gpus <= most_gpus_left:
+                most_gpus_left = max(account.quota_left(request.key).values())
             elif request.claim is None:
-                rest.append(request)
+                borrowers.append(request)
                 continue
-            borrows = (
+            is_growing_borrower = (
                 request.id in self.holders
                 and not request.replaces
                 and account.borrows(self.holders[request.id])
             )
-            if not borrows and (
-                request.id in self._claimants or (0 < gpus <= most and not request.only_spares)
-            ):
+            fits_quota = 0 < gpus <= most_gpus_left and not request.only_spares
+            # The account has deducted a claimant's GPUs already, so the caller checks those.
+            if not is_growing_borrower and (request.id in self._claimants or fits_quota):
                 yield request
             else:
-                rest.append(request)
+                borrowers.append(request)
 
-    def _by_share(self, queues: dict[str, list[PlacementRequest]]) -> Iterator[PlacementRequest]:
-        """Yield the borrowers.
+    def _order_by_share(
+        self, queues: dict[str, list[PlacementRequest]]
+    ) -> Iterator[PlacementRequest]:
+        """Merge the projects' queues of borrowers into one fair order.
 
-        Each time, the project goes first that would have the lowest share.
+        Next is always the project that would have the lowest share of borrowed GPUs if its first
+        request were served. An overdue request goes before any share.
         """
         if len(queues) == 1:
-            yield from next(iter(queues.values()))
+            (only_queue,) = queues.values()
+            yield from only_queue
             return
 
-        def head(project: str, index: int) -> tuple[float, tuple[object, ...], str, int]:
+        def make_heap_entry(project: str, index: int) -> tuple[float, tuple[object, ...], str, int]:
+            """Return (share, tie-breaker, project, index) for one request of a project's queue."""
             request = queues[project][index]
             if request.overdue:
-                return -1.0, request.key[2:], project, index
-            return (
-                self.shares.of(project).share(request.need.gpus * request.fewest),
-                request.key[1:],
-                project,
-                index,
-            )
+                return _OVERDUE_SHARE, request.key.submission_order, project, index
+            share = self.shares.of(project).share(request.need.gpus * request.fewest)
+            return share, request.key.across_projects, project, index
 
-        heads = sorted(head(project, 0) for project, queue in queues.items() if queue)
+        # The heap has the first remaining request of each project.
+        heads = sorted(make_heap_entry(project, 0) for project, queue in queues.items() if queue)
         while heads:
-            *_, project, index = heapq.heappop(heads)
+            _, _, project, index = heapq.heappop(heads)
             yield queues[project][index]
             if index + 1 < len(queues[project]):
-                heapq.heappush(heads, head(project, index + 1))
+                heapq.heappush(heads, make_heap_entry(project, index + 1))
 
-    def _bid(
-        self, request: PlacementRequest, in_quota: GpuCounts | None
+    def _cap_request(
+        self, request: PlacementRequest, quota_left: GpuCounts | None
     ) -> CappedRequest | SchedulingObstacle:
-        """Cut a request down to the GPUs that it may have.
+        """Cut a request down to the GPUs that it may have, or return why it may have none.
 
-        ``in_quota``: what its quota has left by type; None for a borrower.
+        ``quota_left``: the GPUs that its quota has left, by type; None for a borrower.
         """
         need = request.need
         nodes = request.nodes
-        allowed = in_quota
+        in_quota = quota_left is not None
         if request.id in self._claimants:  # the account counts it already
-            return CappedRequest(
-                request, need, len(self._claimants[request.id].nodes), in_quota is not None
+            return CappedRequest(request, need, len(self._claimants[request.id].nodes), in_quota)
+        if request.id in self._held_back:
+            return self._held_back[request.id]
+        allowed_gpus = quota_left
+        may_borrow = request.preemptible or request.replaces
+        if not in_quota and not may_borrow and need.gpus and self.shares.has_quotas:
+            allowed_gpus = self.shares.firm_left(self.shares.of(request.project))
+        if allowed_gpus is None:  # no quota restricts it
+            return CappedRequest(request, need, nodes, in_quota)
+        allowed_nodes_by_type = {
+            gpu_type: int(gpus // need.gpus)
+            for gpu_type, gpus in allowed_gpus.items()
+            if need.selector.allows_gpu(gpu_type)
+        }
+        if allowed_nodes_by_type:
+            nodes = min(nodes, max(allowed_nodes_by_type.values()))
+        elif in_quota:  # no node has a GPU type that it accepts
+            nodes = 0
+        if nodes < request.fewest:
+            return SchedulingObstacle.QUOTA
+        # Keep it off the GPU types of which it may not have that many nodes.
+        if min(allowed_nodes_by_type.values(), default=nodes) < nodes:
+            gpu_types = frozenset(
+                gpu_type for gpu_type, allowed in allowed_nodes_by_type.items() if allowed >= nodes
             )
-        if request.id in self._held:
-            return self._held[request.id]
-        if (
-            allowed is None
-            and need.gpus
-            and self.shares.has_quotas
-            and not (request.preemptible or request.replaces)
-        ):
-            allowed = self.shares.firm_left(self.shares.of(request.project))
-        if allowed is not None:
-            suitable = {
-                kind: int(gpus // need.gpus)
-                for kind, gpus in allowed.items()
-                if need.selector.allows_gpu(kind)
-            }
-            nodes = min(nodes, max(suitable.values(), default=nodes if in_quota is None else 0))
-            if nodes < request.fewest:
-                return SchedulingObstacle.QUOTA
-            if min(suitable.values(), default=nodes) < nodes:
-                need = need.on(
-                    need.selector.only(
-                        frozenset(kind for kind, most in suitable.items() if most >= nodes)
-                    )
-                )
-        return CappedRequest(request, need, nodes, in_quota is not None)
+            need = need.on(need.selector.only(gpu_types))
+        return CappedRequest(request, need, nodes, in_quota)
 
     # one request
 
     def _serve(self, bid: CappedRequest | SchedulingObstacle, request: PlacementRequest) -> None:
-        obstacle = bid if isinstance(bid, SchedulingObstacle) else self._try(bid)
+        """Try to get nodes for a request. If it gets none, queue it and record any obstacle."""
+        obstacle = bid if isinstance(bid, SchedulingObstacle) else self._place_or_claim(bid)
         if obstacle is not None:
             self.result.obstacles[request.id] = obstacle
         if request.id not in self.result.placed:
             self.result.queue.append(request)
 
-    def _try(self, bid: CappedRequest) -> SchedulingObstacle | None:
+    def _place_or_claim(self, bid: CappedRequest) -> SchedulingObstacle | None:
+        """Place a bid on free nodes, or else claim or reserve capacity for it.
+
+        Return the obstacle in its way. None means that it was placed, or only lacks capacity.
+        """
         request = bid.request
         account = self.shares.of(bid.request.project)
         if len(self.result.placed) >= MOST_STARTS:
             return SchedulingObstacle.NEXT_PASS
         if request.id in self._claimants:
             if account.below_limit >= 0:  # else its victims in the project must leave first
-                self._start(bid, self.result.reservations)
+                self._place(bid, self.result.reservations)
             return None
         if account.below_limit < bid.need.gpus * bid.nodes and bid.need.gpus:
-            below_limit = int(account.below_limit // bid.need.gpus)
-            bid = bid._replace(nodes=max(request.fewest, min(bid.nodes, below_limit)))
-            if below_limit < request.fewest:
-                ending = (
-                    None if request.only_spares else victims.find_victims_over_limit(bid, account)
-                )
-                return (
-                    None
-                    if ending is not None and self._search(bid, ending)
-                    else SchedulingObstacle.LIMIT
-                )
-        if self._start(bid, self.result.reservations) or request.only_spares:
+            nodes_within_limit = int(account.below_limit // bid.need.gpus)
+            bid = bid._replace(nodes=max(request.fewest, min(bid.nodes, nodes_within_limit)))
+            if nodes_within_limit < request.fewest:
+                return None if self._claim_within_limit(bid) else SchedulingObstacle.LIMIT
+        if self._place(bid, self.result.reservations):
             return None
-        if (
-            account.project.quota
-            and bid.need.gpus
-            and not (bid.in_quota or request.preemptible or request.replaces)
-        ):
+        if request.only_spares:  # no job makes room for spares
+            return None
+        may_preempt = bid.in_quota or request.preemptible or request.replaces
+        if account.project.quota and bid.need.gpus and not may_preempt:
             # It would push jobs ahead of it out of the quota, which only idle GPUs are worth.
             return SchedulingObstacle.QUOTA
-        self._search(bid, ())
+        self._claim_or_reserve(bid, limit_victims=())
         return None
 
-    def _start(self, bid: CappedRequest, reservations: Sequence[BackfillReservation]) -> bool:
-        """Place a request on free capacity if possible."""
+    def _claim_within_limit(self, bid: CappedRequest) -> bool:
+        """Preempt jobs of the bid's own project, so that it fits under the project's GPU limit.
+
+        Return whether it has got a claim.
+        """
+        if bid.request.only_spares:  # no job makes room for spares
+            return False
+        limit_victims = victims.find_victims_over_limit(bid, self.shares.of(bid.request.project))
+        return limit_victims is not None and self._claim_or_reserve(bid, limit_victims)
+
+    def _place(self, bid: CappedRequest, reservations: Sequence[BackfillReservation]) -> bool:
+        """Place a request on free capacity, and return whether that has worked.
+
+        It gets as many nodes as it wants and can have, but never fewer than ``request.fewest``.
+        """
         request = bid.request
         claim = self.result.claims.get(bid.request.id)
         if claim is not None:
-            return self._start_claimed(bid, claim, reservations)
-        if (bid.need, request.fewest) in self._full:
+            return self._place_claimant(bid, claim, reservations)
+        # Ignore barred nodes and reservations at first, so the answer holds for all equal needs.
+        if (bid.need, request.fewest) in self._needs_without_capacity:
             return False
-        if (
-            self.pool.most(self.pool.nodes_with_capacity(bid.need), bid.need.selector)
-            < request.fewest
-        ):
-            self._full.add((bid.need, request.fewest))
+        free_nodes = self.pool.nodes_with_capacity(bid.need)
+        if self.pool.most(free_nodes, bid.need.selector) < request.fewest:
+            self._needs_without_capacity.add((bid.need, request.fewest))
             return False
-        among = self.pool.nodes_with_capacity(
-            bid.need, request.barred, reserved_capacity(bid, reservations, self.now)
-        )
-        count = min(bid.nodes, self.pool.most(among, bid.need.selector))
+        reserved = reserved_capacity(bid, reservations, self.now)
+        allowed_nodes = self.pool.nodes_with_capacity(bid.need, request.barred, reserved)
+        count = min(bid.nodes, self.pool.most(allowed_nodes, bid.need.selector))
         if count < request.fewest:
             return False
-        warm = self._warm.get(request.id, ())
-        nodes = (
-            self.pool.take(
-                bid.need,
-                count,
-                request.avoided,
-                request.spares,
-                among,
-                request.preferred,
-                request.machines,
-                warm,
-            )
-            or []
+        taken = self.pool.take(
+            bid.need,
+            count,
+            avoided=request.avoided,
+            spares=request.spares,
+            among=allowed_nodes,
+            preferred=request.preferred,
+            machines=request.machines,
+            warm=self._warm_nodes.get(request.id, ()),
         )
+        nodes = taken or []
         self.result.placed[request.id] = nodes
-        self._count(request, tuple(nodes))
+        self._charge_project(request, tuple(nodes))
         return True
 
-    def _start_claimed(
+    def _place_claimant(
         self, bid: CappedRequest, claim: CapacityClaim, reservations: Sequence[BackfillReservation]
     ) -> bool:
-        """Start on the claimed nodes, or on others of their types that are free sooner."""
+        """Place a claimant on its claimed nodes, or on others of their GPU types, if free sooner.
+
+        Return whether it was placed. If not, it keeps its claim.
+        """
         request = bid.request
         count = len(claim.nodes)
-        need = request.need.on(
-            request.need.selector.only(frozenset(self.pool.gpu_type(node) for node in claim.nodes))
-        )
+        claimed_types = frozenset(self.pool.gpu_type(node) for node in claim.nodes)
+        need = request.need.on(request.need.selector.only(claimed_types))
+        # Lift the claim for now, or it would keep the capacity from its own job too.
         self.pool.expect(need, claim.nodes)
         among = self.pool.nodes_with_capacity(need) & self.pool.mask(claim.nodes)
         if among.sum() < count:
@@ -394,138 +447,180 @@ class _SchedulerPass:
         del self.result.claims[request.id]
         return True
 
-    def _count(self, request: PlacementRequest, nodes: tuple[str, ...]) -> RunningJob:
-        """Charge nodes to the project. Nothing takes them away in this pass."""
+    def _charge_project(self, request: PlacementRequest, nodes: tuple[str, ...]) -> RunningJob:
+        """Count these nodes against the project's quota and limit.
+
+        Return the request as a job that holds them. Nothing takes them away in this pass.
+        """
         holder = RunningJob(
-            **{name: getattr(request, name) for name in _COMMON}, nodes=nodes, stays=True
+            **{name: getattr(request, name) for name in _WORKLOAD_FIELDS}, nodes=nodes, stays=True
         )
         self.shares.of(request.project).add(holder)
         return holder
 
     # claims
 
-    def _search(self, bid: CappedRequest, ending: Sequence[RunningJob]) -> bool:
-        """Claim capacity, or else reserve it.
+    def _claim_or_reserve(self, bid: CappedRequest, limit_victims: Sequence[RunningJob]) -> bool:
+        """Search for victims and claim their capacity, or else reserve capacity for the bid.
 
-        ``ending``: victims in any case. Return whether there is a claim.
+        ``limit_victims``: jobs that must end in any case, because of the project's GPU limit.
+        Return whether there is a claim.
         """
         request = bid.request
-        if (
-            request.shape in self._searched
-            or self._seats > MOST_SEATS
+        skips_search = (
+            request.shape in self._searched_shapes
+            or self._candidates_examined > MOST_SEATS
             or self.pool.large_enough_in_domain(bid.need) < request.fewest
-        ):
-            if (request.need, request.fewest) in self._full and not ending:
-                self._stuck.add(request.shape)
+        )
+        if skips_search:
+            lacks_capacity = (request.need, request.fewest) in self._needs_without_capacity
+            if lacks_capacity and not limit_victims:
+                self._hopeless_shapes.add(request.shape)
             return False
-        self._seats += SEARCH_SEATS
-        # Not needed if earlier victims leave enough capacity.
-        tiers = cache(partial(self._offers, bid, ending))
+        self._candidates_examined += SEARCH_SEATS
+        # Listed lazily, because earlier victims may already leave enough capacity.
+        get_tiers = cache(partial(self._list_candidates, bid, limit_victims))
         before = self.pool.outlook()
-        before.give_back((holder.need, node) for holder in ending for node in holder.nodes)
+        before.give_back((holder.need, node) for holder in limit_victims for node in holder.nodes)
         barred = find_barred_nodes(bid, self.result.reservations, self.now)
+        # Try for all wanted nodes first, then for the fewest that it can use.
         for count in dict.fromkeys((bid.nodes, request.fewest)):
             after = before.snapshot()
-            choice = victims.choose_victims(before, after, bid, count, tiers, barred)
+            choice = victims.choose_victims(before, after, bid, count, get_tiers, barred)
             if choice is not None:
-                if not self._claim(bid, choice, ending).binds:
+                claim = self._make_claim(bid, choice, limit_victims)
+                if not claim.binds:
                     # Jobs behind it would only find victims in their minimum run too.
-                    self._searched.add(request.shape)
+                    self._searched_shapes.add(request.shape)
                 return True
-        self._searched.add(request.shape)
-        preempted = (
-            {seat.holder.id for tier in tiers() for seat in tier if seat.cost}
-            if self._ending
-            else set()
-        )
-        others = (
-            holder
-            for holder in self._ending
-            if holder.id not in preempted and holder.id not in self._gone
-        )
-        if not ending:
-            self.result.reservations.append(BackfillReservation(bid, self.pool, after, others))
+        self._searched_shapes.add(request.shape)
+        awaited_holders = self._find_awaited_holders(get_tiers)
+        if not limit_victims:
+            reservation = BackfillReservation(bid, self.pool, after, awaited_holders)
+            self.result.reservations.append(reservation)
         return False
 
-    def _offers(
-        self, bid: CappedRequest, ending: Sequence[RunningJob]
-    ) -> list[list[victims.PreemptionCandidate]]:
-        tiers = victims.list_candidates(bid, self.shares, self.now)
-        self._seats += sum(map(len, tiers))
-        return (
-            [[seat for seat in tier if seat.holder not in ending] for tier in tiers]
-            if ending
-            else tiers
-        )
+    def _find_awaited_holders(
+        self, get_tiers: Callable[[], victims.CandidateTiers]
+    ) -> list[RunningJob]:
+        """Return the holders with a known end that are neither candidates nor victims already.
 
-    def _claim(
-        self, bid: CappedRequest, choice: victims.VictimSelection, ending: Sequence[RunningJob]
+        A bid can only wait for these. ``get_tiers`` lists its preemption candidates.
+        """
+        if not self._holders_with_known_end:
+            return []
+        # A candidate without a cost is only an idle spare, so its job keeps running.
+        preemptible_ids = {
+            candidate.holder.id for tier in get_tiers() for candidate in tier if candidate.cost
+        }
+        return [
+            holder
+            for holder in self._holders_with_known_end
+            if holder.id not in preemptible_ids and holder.id not in self._vacated_nodes
+        ]
+
+    def _list_candidates(
+        self, bid: CappedRequest, limit_victims: Sequence[RunningJob]
+    ) -> list[list[victims.PreemptionCandidate]]:
+        """Return the bid's preemption candidates in tiers, and count them against the pass's limit.
+
+        Leave out the ``limit_victims``, which end in any case.
+        """
+        tiers = victims.list_candidates(bid, self.shares, self.now)
+        self._candidates_examined += sum(map(len, tiers))
+        if not limit_victims:
+            return tiers
+        return [
+            [candidate for candidate in tier if candidate.holder not in limit_victims]
+            for tier in tiers
+        ]
+
+    def _make_claim(
+        self,
+        bid: CappedRequest,
+        choice: victims.VictimSelection,
+        limit_victims: Sequence[RunningJob],
     ) -> CapacityClaim:
-        chosen = [
-            *victims.plan_evictions(self.pool, choice),
-            *((holder, victims.plan_suspension(holder)) for holder in ending),
-        ]
+        """Plan how each victim leaves, and give the bid a claim on the chosen nodes.
+
+        The claim binds only once no victim is in its minimum run.
+        """
+        evictions = victims.plan_evictions(self.pool, choice)
+        evictions += [(holder, victims.plan_suspension(holder)) for holder in limit_victims]
         interrupted = [
-            holder for holder, eviction in chosen if eviction.remedy is not EvictionKind.SPARE
+            holder for holder, eviction in evictions if eviction.remedy is not EvictionKind.SPARE
         ]
+        # The nodes may also depend on the victims of an earlier claim.
         protected_until = max(
             *(holder.protected_until for holder in interrupted),
-            *(self._promised.get(node, 0.0) for node in choice.nodes),
+            *(self._node_free_at.get(node, 0.0) for node in choice.nodes),
             0,
         )
         binds = protected_until <= self.now
-        due_at = self.now + CONFIRM_S * bool(interrupted) if binds else protected_until
+        if not binds:
+            due_at = protected_until
+        elif interrupted:
+            due_at = self.now + CONFIRM_S
+        else:
+            due_at = self.now
         claim = CapacityClaim(
-            choice.nodes, tuple(eviction for _, eviction in chosen), due_at, binds
+            choice.nodes, tuple(eviction for _, eviction in evictions), due_at, binds
         )
-        for holder, eviction in chosen:
+        for holder, eviction in evictions:
             self._evict(holder, eviction)
-            self._promised |= {} if binds else dict.fromkeys(eviction.nodes, due_at)
+            if not binds:
+                self._node_free_at |= dict.fromkeys(eviction.nodes, due_at)
         self._grant_claim(bid.request, claim)
         return claim
 
-    def _book(self, request: PlacementRequest, claim: CapacityClaim) -> None:
-        """Continue a claim of an earlier pass."""
-        for holder, eviction in self._staying(claim):
+    def _continue_claim(self, request: PlacementRequest, claim: CapacityClaim) -> None:
+        """Book a claim of an earlier pass again, with the victims that have not left yet.
+
+        A victim that moves gets its new nodes once the claim is due and they are free. Until then,
+        they are kept for it.
+        """
+        for holder, eviction in self._find_remaining_victims(claim):
             self._evict(holder, eviction)
-            lacking = [
+            destinations = [
                 node
                 for node in eviction.to
                 if node not in holder.nodes and node not in holder.barred and node in self.pool
             ]
-            among = self.pool.nodes_with_capacity(holder.need) & self.pool.mask(lacking)
-            if (
-                lacking
-                and claim.due_at <= self.now
-                and (taken := self.pool.take(holder.need, len(lacking), among=among))
-            ):
+            free_nodes = self.pool.nodes_with_capacity(holder.need) & self.pool.mask(destinations)
+            taken = None
+            if destinations and claim.due_at <= self.now:
+                taken = self.pool.take(holder.need, len(destinations), among=free_nodes)
+            if taken:
                 self.result.placed[holder.id] = taken
             else:
-                self.pool.claim(holder.need, lacking)
+                self.pool.claim(holder.need, destinations)
         self._grant_claim(request, claim)
 
     def _grant_claim(self, request: PlacementRequest, claim: CapacityClaim) -> None:
+        """Keep the claimed capacity from other jobs, and count it against the request's project."""
         self.pool.claim(request.need, claim.nodes)
         self.result.claims[request.id] = claim
-        self._claimants[request.id] = self._count(request, claim.nodes)
-        self._index(self._claimants[request.id])
+        self._claimants[request.id] = self._charge_project(request, claim.nodes)
+        self._index_by_node(self._claimants[request.id])
 
-    def _index(self, holder: RunningJob) -> None:
+    def _index_by_node(self, holder: RunningJob) -> None:
         for node in holder.nodes:
-            self._on_node.setdefault(node, []).append(holder)
+            self._holders_by_node.setdefault(node, []).append(holder)
 
     def _evict(self, holder: RunningJob, eviction: PlannedEviction) -> None:
-        leaving = (
-            set(holder.nodes)
-            if eviction.remedy is EvictionKind.SUSPEND
-            else set(holder.nodes) & set(eviction.nodes)
-        )
-        self._gone[holder.id] = leaving
+        """Book that a victim will leave nodes: they become free soon, and its project uses less."""
+        leaving = set(holder.nodes)
+        if eviction.remedy is not EvictionKind.SUSPEND:
+            leaving &= set(eviction.nodes)
+        self._vacated_nodes[holder.id] = leaving
         self.pool.expect(holder.need, leaving)
-        moving = len(set(eviction.to) - set(holder.nodes))
-        self.shares.of(holder.project).remove(holder, sorted(leaving)[moving:])
+        # For each new node that it moves to, one old node stays in its project's account.
+        new_node_count = len(set(eviction.to) - set(holder.nodes))
+        self.shares.of(holder.project).remove(holder, sorted(leaving)[new_node_count:])
 
-    def _staying(self, claim: CapacityClaim) -> Iterator[tuple[RunningJob, PlannedEviction]]:
+    def _find_remaining_victims(
+        self, claim: CapacityClaim
+    ) -> Iterator[tuple[RunningJob, PlannedEviction]]:
         """Yield the victims that have not left yet."""
         for eviction in claim.evictions:
             holder = self.holders.get(eviction.job_id)
@@ -538,21 +633,21 @@ class _SchedulerPass:
 
     def _is_binding(self, request: PlacementRequest, claim: CapacityClaim) -> bool:
         """Return whether a saved claim still holds."""
-        if self.now - claim.due_at > CLAIM_S or not claim.evictions:
+        has_expired = self.now - claim.due_at > CLAIM_S
+        if has_expired or not claim.evictions:
             return False
-        if not request.fewest <= len(claim.nodes) <= request.nodes or not all(
-            node in self.pool for node in claim.nodes
-        ):
+        suits_request = request.fewest <= len(claim.nodes) <= request.nodes
+        if not suits_request or not all(node in self.pool for node in claim.nodes):
             return False
-        staying = list(self._staying(claim))
-        if any(
-            holder.id in self._gone or _cannot_leave(holder, eviction)
-            for holder, eviction in staying
-        ):
+        staying = list(self._find_remaining_victims(claim))
+        for holder, eviction in staying:
+            is_victim_of_other_claim = holder.id in self._vacated_nodes
+            if is_victim_of_other_claim or _cannot_leave(holder, eviction):
+                return False
+        if not self._is_entitled(request, claim, staying):
             return False
-        return self._is_entitled(request, claim, staying) and self._has_capacity(
-            request, claim, {holder.id: set(eviction.nodes) for holder, eviction in staying}
-        )
+        leaving = {holder.id: set(eviction.nodes) for holder, eviction in staying}
+        return self._has_capacity(request, claim, leaving)
 
     def _is_entitled(
         self,
@@ -560,42 +655,49 @@ class _SchedulerPass:
         claim: CapacityClaim,
         staying: Sequence[tuple[RunningJob, PlannedEviction]],
     ) -> bool:
-        """Return whether the claim still follows from the projects' quotas and limits, which may
-        have changed.
+        """Return whether the quotas and limits, which may have changed, still allow a claim.
+
+        The claimant must stay within its project's limit, and its victims in other projects must
+        still be borrowers. ``staying``: the victims that have not left yet.
         """
-        freed = sum(holder.gpus for holder, _ in staying if holder.project == request.project)
+        freed_gpus = sum(holder.gpus for holder, _ in staying if holder.project == request.project)
         account = self.shares.of(request.project)
         gpus = request.need.gpus * len(claim.nodes)
         if (
             gpus
             and account.project.limit is not None
-            and account.used - freed + gpus > account.project.limit
+            and account.used - freed_gpus + gpus > account.project.limit
         ):
             return False
-        others = (
+        victims_in_other_projects = (
             holder
             for holder, eviction in staying
             if holder.project != request.project and eviction.remedy is not EvictionKind.SPARE
         )
-        return all(self.shares.of(holder.project).borrows(holder) for holder in others)
+        return all(
+            self.shares.of(holder.project).borrows(holder) for holder in victims_in_other_projects
+        )
 
     def _has_capacity(
         self, request: PlacementRequest, claim: CapacityClaim, leaving: Mapping[str, set[str]]
     ) -> bool:
-        """Judge by our own books, because Ray lists the capacity of a victim a moment after it has
-        left.
+        """Return whether the request can use all claimed nodes once the victims have left.
+
+        ``leaving``: by job id, the nodes that each victim of this claim leaves. We judge by our own
+        books, because Ray lists the capacity of a victim only a moment after it has left.
         """
         capacities = {node: self.pool.node(node).total for node in claim.nodes}
         for node in claim.nodes:
-            for holder in self._on_node.get(node, ()):
-                if node not in leaving.get(holder.id, self._gone.get(holder.id, ())):
+            for holder in self._holders_by_node.get(node, ()):
+                vacated_for_others = self._vacated_nodes.get(holder.id, ())
+                if node not in leaving.get(holder.id, vacated_for_others):
                     capacities[node] = subtract_capacity(capacities[node], holder.need.capacity)
-        return all(
-            has_capacity(capacity, request.need.capacity) for capacity in capacities.values()
-        ) and request.barred.isdisjoint(claim.nodes)
+        fits = all(has_capacity(free, request.need.capacity) for free in capacities.values())
+        return fits and request.barred.isdisjoint(claim.nodes)
 
 
 def _cannot_leave(holder: RunningJob, eviction: PlannedEviction) -> bool:
+    """Return whether a victim can no longer give up the nodes that ``eviction`` takes from it."""
     if eviction.remedy is EvictionKind.SPARE:
         return holder.stays and not holder.idle  # it needs the spare itself by now
     return holder.refused or not holder.preemptible

@@ -50,29 +50,31 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
     A mapping changes only the entries that it names. Null removes an entry of env, secrets, labels,
     inputs or outputs. For ranks, cores and memory, it lets the server choose.
     """
-    whole = dump_spec(spec)
-    whole["resources"] |= dict.fromkeys(spec.resources.left_open)
+    document = dump_spec(spec)
+    # For now, null marks the resources that the server is to choose.
+    document["resources"] |= dict.fromkeys(spec.resources.left_open)
     if spec.roles is not None:
-        del whole["resources"]["processes_per_node"]  # follows from roles and nodes
+        del document["resources"]["processes_per_node"]  # follows from roles and nodes
     if lacks_goal(changes):
         raise InvalidSpecError(FieldError("sweep.metric.goal", GOAL_REQUIRED))
-    changed: set[tuple[str, ...]] = set()
-    for where, value in _leaves(changes):
-        if where in changed:
-            raise InvalidSpecError(FieldError(".".join(where), TWICE))
-        changed.add(where)
-        _put(whole, where, value)
+    changed_paths: set[tuple[str, ...]] = set()
+    for path, value in _flatten_changes(changes):
+        if path in changed_paths:
+            raise InvalidSpecError(FieldError(".".join(path), TWICE))
+        changed_paths.add(path)
+        _set_field(document, path, value)
     for field, other in BELONGS_TO.items():
-        if (other,) in changed and (field,) not in changed:
-            del whole[field]
-    if isinstance(whole["resources"], dict):
-        whole["resources"] = {
+        if (other,) in changed_paths and (field,) not in changed_paths:
+            del document[field]
+    # Drop those nulls again, because only a field that is left out stays open.
+    if isinstance(document["resources"], dict):
+        document["resources"] = {
             name: value
-            for name, value in whole["resources"].items()
+            for name, value in document["resources"].items()
             if value is not None or name not in FOLLOW_GPUS
         }
     try:
-        return JobSpec.model_validate(whole)
+        return JobSpec.model_validate(document)
     except ValidationError as error:
         raise InvalidSpecError(*list_field_errors(error)) from error
 
@@ -80,14 +82,13 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
 def with_live_changes(
     spec: JobSpec, changes: Mapping[str, Any]
 ) -> tuple[JobSpec, Mapping[str, str]]:
-    """Return the spec of an active job with ``changes``, and the new values of its secrets. Raises
-    InvalidSpecError.
+    """Return the spec of an active job with ``changes``, and the new values of its secrets.
 
     Secrets keep their names, because the launchers have checked those against what libraries read
-    at import.
+    at import. Raises InvalidSpecError.
     """
     allowed = (*LIVE_FIELDS, *(f"secrets.{name}" for name in spec.secrets))
-    # A wrong name may be a secret's value.
+    # The error must not repeat a wrong name, because that may be a secret's value.
     if any(name not in allowed or value is None for name, value in changes.items()):
         text = (
             f"an active job takes new values only for {', '.join(allowed)}. "
@@ -95,58 +96,64 @@ def with_live_changes(
         )
         raise InvalidSpecError(FieldError("set", text))
     changed, values = split_secret_values(with_changes(spec, changes))
-    return spec.model_copy(
-        update={"priority": changed.priority, "restart": changed.restart}
-    ), values
+    updated = spec.model_copy(update={"priority": changed.priority, "restart": changed.restart})
+    return updated, values
 
 
-def _leaves(changes: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], Any]]:
+def _flatten_changes(changes: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Yield the path and the new value of each single change. Raises InvalidSpecError.
+
+    A mapping for a section, or for a field such as ``env``, is one change for each of its entries.
+    """
     for name, value in changes.items():
-        where = split_field_name(name)
-        if where[0] == "start_from":
+        path = split_field_name(name)
+        if path[0] == "start_from":
             raise InvalidSpecError(FieldError("start_from", NOT_OF_A_RETRY))
         info = JobSpec.model_fields.get(name)
-        if (
-            isinstance(value, Mapping)
-            and info is not None
-            and (name in ENTRIES or section_model(info) is not None)
-        ):
-            yield from (((name, str(inner)), item) for inner, item in value.items())
+        has_entries = info is not None and (name in ENTRIES or section_model(info) is not None)
+        if has_entries and isinstance(value, Mapping):
+            for entry_name, entry_value in value.items():
+                yield (name, str(entry_name)), entry_value
         else:
-            yield where, value
+            yield path, value
 
 
-def _put(whole: dict[str, Any], where: tuple[str, ...], value: Any) -> None:
-    if len(where) == 1:
-        whole[where[0]] = value
+def _set_field(document: dict[str, Any], path: tuple[str, ...], value: Any) -> None:
+    """Set the field at ``path`` in a dumped spec. The path has one to three parts.
+
+    None removes an entry of a mapping such as ``env``. Raises InvalidSpecError.
+    """
+    if len(path) == 1:
+        document[path[0]] = value
         return
-    section, name, *below = where
+    section, name, *below = path
     info = JobSpec.model_fields.get(section)
-    if whole.get(section) is None and (info is None or section_model(info) is not None):
-        whole[section] = {}
-    inner = whole.get(section)
-    if not isinstance(inner, dict):
+    # Create a section that is null. Do so for an unknown one too, which validation then reports.
+    if document.get(section) is None and (info is None or section_model(info) is not None):
+        document[section] = {}
+    section_values = document.get(section)
+    if not isinstance(section_values, dict):
         raise InvalidSpecError(
-            FieldError(".".join(where), f"unknown field; {section} has no fields of its own")
+            FieldError(".".join(path), f"unknown field; {section} has no fields of its own")
         )
     if below:
-        siblings = inner.get(name)
+        siblings = section_values.get(name)
         if not isinstance(siblings, dict | None):
             raise InvalidSpecError(
                 FieldError(
-                    ".".join(where), f"unknown field; {section}.{name} has no fields of its own"
+                    ".".join(path), f"unknown field; {section}.{name} has no fields of its own"
                 )
             )
-        inner[name] = {**(siblings or {}), below[0]: value}
+        section_values[name] = {**(siblings or {}), below[0]: value}
     elif value is not None or section not in ENTRIES:
-        inner[name] = value
-    elif name in inner:
-        del inner[name]
+        section_values[name] = value
+    elif name in section_values:
+        del section_values[name]
     else:
-        known = ", ".join(sorted(inner)) or "nothing"
+        entry_names = ", ".join(sorted(section_values)) or "nothing"
         raise InvalidSpecError(
             FieldError(
-                ".".join(where),
-                f"does not exist, so it cannot be removed; {section} has {known[:200]}",
+                ".".join(path),
+                f"does not exist, so it cannot be removed; {section} has {entry_names[:200]}",
             )
         )

@@ -19,7 +19,9 @@ from orchestrator.core.spec.value_types import is_env_name
 
 MAX_PROBLEMS = 100  # problems to report
 MAX_COMPARED = 100  # characters of an unknown field's name; comparing needs 40 bytes for each
-WHAT: dict[str, str] = {  # by pydantic's error type; the field's description adds the limit
+TEXT_BY_ERROR_TYPE: dict[
+    str, str
+] = {  # by pydantic's error type; the field's description adds the limit
     "missing": "is required",
     "int_type": "must be a whole number (no quotes, no fraction, not true or false)",
     "int_from_float": "must be a whole number (no fraction)",
@@ -51,9 +53,7 @@ WHAT: dict[str, str] = {  # by pydantic's error type; the field's description ad
 
 @dataclass(frozen=True)
 class FieldError:
-    """An error in ``field``, a dotted name such as ``resources.nodes``, or empty for the whole
-    body.
-    """
+    """An error in ``field``: a dotted name like ``resources.nodes``; empty for the whole body."""
 
     field: str
     message: str
@@ -68,46 +68,47 @@ class InvalidSpecError(ValueError):
 
 
 def section_model(info: FieldInfo) -> type[BaseModel] | None:
-    """Return the model of a field that is a section of the spec, even if it may be null. None for
-    any other field.
-    """
-    kinds = (
-        ()
-        if get_origin(info.annotation) is tuple
-        else (info.annotation, *get_args(info.annotation))
-    )
-    return next(
-        (kind for kind in kinds if isinstance(kind, type) and issubclass(kind, BaseModel)), None
-    )
+    """Return the model of a field that is a spec section, even an optional one; else None."""
+    if get_origin(info.annotation) is tuple:  # a list of sections is not a section
+        return None
+    for kind in (info.annotation, *get_args(info.annotation)):
+        if isinstance(kind, type) and issubclass(kind, BaseModel):
+            return kind
+    return None
 
 
 def list_field_errors(error: ValidationError, model: type[BaseModel] = JobSpec) -> list[FieldError]:
-    """Return an error for each bad field of ``model``, in order. At most MAX_PROBLEMS + 1, so that
-    callers notice more.
+    """Turn pydantic's error into one ``FieldError`` for each bad field of ``model``, in order.
+
+    Return at most ``MAX_PROBLEMS`` + 1, so that callers notice if there are more.
     """
-    found: dict[str, FieldError] = {}
+    errors: dict[str, FieldError] = {}
     for item in error.errors(include_url=False):
-        path, info, section = _locate(item["loc"], model)
+        path, info, section = _locate_field(item["loc"], model)
         if path[:1] == ["secrets"] and not all(map(is_env_name, path[1:])):
-            path = path[:1]
+            path = ["secrets"]  # an invalid name may be a secret's value, so do not show it
         context = item.get("ctx", {})
         name = context.get("field") or ".".join(path)
-        short_of_bad_entries = item["type"] == "too_short" and any(
-            other.startswith(f"{name}.") for other in found
+        # A list also counts as too short if its entries were refused, and they have their own
+        # errors.
+        is_follow_up = item["type"] == "too_short" and any(
+            other.startswith(f"{name}.") for other in errors
         )
         # Each branch of a union reports the same field.
-        if name not in found and not short_of_bad_entries:
-            found[name] = FieldError(name, _message(item, info, section))
-            if len(found) > MAX_PROBLEMS:
+        if name not in errors and not is_follow_up:
+            errors[name] = FieldError(name, _describe_error(item, info, section))
+            if len(errors) > MAX_PROBLEMS:
                 break
-    return list(found.values())
+    return list(errors.values())
 
 
-def _locate(
+def _locate_field(
     loc: tuple[int | str, ...], section: type[BaseModel]
 ) -> tuple[list[str], FieldInfo | None, type[BaseModel]]:
-    """Return the path of a pydantic error without union tags, the field there, and the section that
-    contains it.
+    """Follow the location of a pydantic error down from the model ``section``.
+
+    Return the path without pydantic's union tags, the field there (None if it is unknown), and the
+    section that contains it.
     """
     path: list[str] = []
     for depth, part in enumerate(loc):
@@ -115,31 +116,28 @@ def _locate(
         info = section.model_fields.get(str(part))
         if info is None:
             return path, None, section
-        if (
-            get_origin(info.annotation) is tuple
-            and (entry := get_args(info.annotation)[0]) is After
-            and len(loc) > depth + 1
-        ):
-            below, inner_info, section = _locate(loc[depth + 2 :], entry)
-            return (
-                [*path, str(loc[depth + 1]), *below],
-                inner_info or (None if below else info),
-                section,
-            )
+        remaining = loc[depth + 1 :]
+        container = get_origin(info.annotation)
+        if container is tuple and get_args(info.annotation)[0] is After and remaining:
+            # The error is in one entry of `after`, which is a section of its own.
+            index = str(remaining[0])
+            entry_path, entry_info, section = _locate_field(remaining[1:], After)
+            return [*path, index, *entry_path], entry_info if entry_path else info, section
         inner = section_model(info)
         if inner is not None:
-            if depth + 1 == len(loc):
+            if not remaining:
                 return path, info, section
             section = inner
             continue
-        if get_origin(info.annotation) in (tuple, dict):
-            path += [str(rest) for rest in loc[depth + 1 :] if rest != "[key]"]
+        if container in (tuple, dict):  # add the index or the key of the entry
+            path += [str(key) for key in remaining if key != "[key]"]
         return path, info, section
     return path, None, section
 
 
-def _message(item: Any, info: FieldInfo | None, section: type[BaseModel]) -> str:
-    if item["type"] == "keepstep":
+def _describe_error(item: Any, info: FieldInfo | None, section: type[BaseModel]) -> str:
+    """Return the message for one pydantic error. ``info``: its field in ``section``, if known."""
+    if item["type"] == "keepstep":  # from ``make_spec_error``
         return str(item["msg"])
     if item["type"] == "extra_forbidden":
         return _describe_unknown_field(str(item["loc"][-1]), section)
@@ -158,24 +156,23 @@ def _describe_unknown_field(name: str, section: type[BaseModel]) -> str:
 
 
 def _find_longer_names(name: str, section: type[BaseModel]) -> list[str]:
-    """Return the dotted names of the fields in and below ``section`` that begin with the word
-    ``name``.
-    """
-    found = []
+    """Return the dotted names of fields in and below ``section`` whose first word is ``name``."""
+    matches = []
     for field, info in public_fields(section).items():
         if field == name or field.startswith(f"{name}_"):
-            found.append(field)
+            matches.append(field)
         inner = section_model(info)
         if inner is not None:
-            found += [f"{field}.{below}" for below in _find_longer_names(name, inner)]
-    return found
+            matches += [f"{field}.{below}" for below in _find_longer_names(name, inner)]
+    return matches
 
 
 def describe_field_error(item: Any, allowed: str | None) -> str:
-    """Describe one pydantic error. ``allowed``: the description of the field, which states its
-    limit.
+    """Describe one item of pydantic's errors: what is wrong, the given value, and what is allowed.
+
+    ``allowed``: the description of the field, which states its limit.
     """
-    what = WHAT.get(item["type"], item["msg"])
+    what = TEXT_BY_ERROR_TYPE.get(item["type"], item["msg"])
     # Never repeat a secret.
     show_value = item["type"] != "missing" and item["loc"][:1] != ("secrets",)
     given = f", got {_abbreviate_value(item['input'])}" if show_value else ""

@@ -19,7 +19,7 @@ MAX_MEMBERS = 20_000
 SweepParameter = (
     tuple[str, ...] | dict[Literal["uniform", "log_uniform", "range"], tuple[float, float]]
 )
-_RISING = re.compile(
+_HIGHER_IS_BETTER = re.compile(
     r"(?<![a-z])(acc|accuracy|auc|auroc|bleu|f1|iou|map|precision|recall|reward|rouge)(?![a-z])",
     re.IGNORECASE,
 )
@@ -42,10 +42,13 @@ class After(SpecSection):
     )
 
 
-def _parameter(value: object) -> SweepParameter:
-    """Report one error for the parameter, instead of one for each form that it might have."""
+def _parse_parameter(value: object) -> SweepParameter:
+    """Validate a sweep's parameter: a list of values, or one kind of interval with its two ends.
+
+    This reports one error, where pydantic would report one for each form that it might have.
+    """
     if isinstance(value, list | tuple):
-        return _values(value)
+        return _parse_value_list(value)
     if not (
         isinstance(value, dict)
         and len(value) == 1
@@ -53,7 +56,9 @@ def _parameter(value: object) -> SweepParameter:
     ):
         raise make_spec_error(_FORMS)
     ((kind, ends),) = value.items()
-    low = high = math.nan
+    # Ends that are not two numbers stay NaN, and so fail the check of the range.
+    low = math.nan
+    high = math.nan
     with suppress(TypeError, ValueError, OverflowError):
         # YAML reads 1e-4 as text.
         low, high = map(float, ends if isinstance(ends, list | tuple) else ())
@@ -68,7 +73,8 @@ def _parameter(value: object) -> SweepParameter:
     return {kind: (low, high)}
 
 
-def _values(given: list[object] | tuple[object, ...]) -> tuple[str, ...]:
+def _parse_value_list(given: list[object] | tuple[object, ...]) -> tuple[str, ...]:
+    """Validate a parameter's list of values, and return them as the texts of a variable."""
     if not 1 <= len(given) <= MAX_MEMBERS or not all(
         isinstance(value, str | int | float) for value in given
     ):
@@ -83,11 +89,10 @@ def list_choices(parameter: SweepParameter) -> tuple[str, ...] | range | None:
     """Return the values that a parameter can have; None if it is continuous."""
     if isinstance(parameter, tuple):
         return parameter
-    return (
-        range(int(parameter["range"][0]), int(parameter["range"][1]) + 1)
-        if "range" in parameter
-        else None
-    )
+    if "range" not in parameter:
+        return None
+    first, last = parameter["range"]
+    return range(int(first), int(last) + 1)
 
 
 class SweepMetric(SpecSection):
@@ -102,9 +107,10 @@ class SweepMetric(SpecSection):
 
     @model_validator(mode="after")
     def _default_is_plausible(self) -> SweepMetric:
+        """Refuse the default goal, minimize, for a metric whose name suggests the opposite."""
         if (
             "goal" not in self.model_fields_set
-            and _RISING.search(self.name)
+            and _HIGHER_IS_BETTER.search(self.name)
             and "loss" not in self.name.lower()
         ):
             raise make_spec_error(
@@ -132,7 +138,7 @@ class Halving(SpecSection):
 class Sweep(SpecSection):
     """Jobs that differ in their variables."""
 
-    parameters: dict[EnvName, Annotated[SweepParameter, BeforeValidator(_parameter)]] = Field(
+    parameters: dict[EnvName, Annotated[SweepParameter, BeforeValidator(_parse_parameter)]] = Field(
         min_length=1,
         max_length=32,
         description=(
@@ -168,13 +174,17 @@ class Sweep(SpecSection):
     @property
     def combinations(self) -> int | None:
         """The number of parameter combinations; None if a parameter is continuous."""
-        return (
-            math.prod(len(list_choices(parameter) or ()) for parameter in self.parameters.values())
-            or None
-        )
+        count = 1
+        for parameter in self.parameters.values():
+            choices = list_choices(parameter)
+            if not choices:
+                return None
+            count *= len(choices)
+        return count
 
     @property
     def size(self) -> int:
+        """The number of members. A continuous sweep without a count has 0, and is invalid."""
         return self.count or self.combinations or 0
 
     @property
@@ -183,6 +193,7 @@ class Sweep(SpecSection):
 
     @model_validator(mode="after")
     def _has_a_size(self) -> Sweep:
+        """Check that the number of members is known and possible, and that halving has a metric."""
         if not self.size:
             raise make_spec_error(
                 "is required with uniform or log_uniform; say how many members to draw",
@@ -296,6 +307,8 @@ class Study(SpecSection):
 
     @model_validator(mode="after")
     def _fits_its_kind(self) -> Study:
+        """Refuse settings that this kind of study lacks, or cannot use."""
+        # Each rule has the field, whether the rule is broken, and the message.
         rules = (
             (
                 "nodes",

@@ -15,7 +15,9 @@ from orchestrator.core.spec.value_types import STORED, make_spec_error
 InputName = Annotated[
     str, StringConstraints(pattern=r"^[A-Za-z0-9_][A-Za-z0-9._-]*$", max_length=100)
 ]
-_PLACE = re.compile(r"(/|file:///|(?!file:|local:)[a-z][a-z0-9+.-]*://[^/])[^\x00-\x1f]{0,2000}")
+_PATH_OR_URL = re.compile(
+    r"(/|file:///|(?!file:|local:)[a-z][a-z0-9+.-]*://[^/])[^\x00-\x1f]{0,2000}"
+)
 _FORMS = "must be an absolute path, a URL such as s3://bucket/folder, or {job: NAME, output: NAME}"
 
 
@@ -35,14 +37,17 @@ class JobOutput(SpecSection):
     )
 
 
-def _source(value: object, info: ValidationInfo) -> object:
-    """Report one error for the input, instead of one for each form that it might have."""
+def _parse_source(value: object, info: ValidationInfo) -> object:
+    """Validate where an input comes from: a path, a URL, an upload, or another job's output.
+
+    This reports one error, where pydantic would report one for each form that it might have.
+    """
     if not isinstance(value, str):
         try:
             return JobOutput.model_validate(value)
         except ValidationError:
             raise make_spec_error(_FORMS) from None
-    if not _PLACE.fullmatch(value) or "::" in value:
+    if not _PATH_OR_URL.fullmatch(value) or "::" in value:
         raise make_spec_error(
             f"{_FORMS}; to use a folder of your own machine, run `keepstep upload FOLDER`"
         )
@@ -61,4 +66,4 @@ def _source(value: object, info: ValidationInfo) -> object:
     return value
 
 
-InputLocation = Annotated[str | JobOutput, BeforeValidator(_source)]
+InputLocation = Annotated[str | JobOutput, BeforeValidator(_parse_source)]

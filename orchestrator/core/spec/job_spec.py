@@ -323,15 +323,16 @@ class JobSpec(SpecSection):
     @field_validator("strategy")
     @classmethod
     def _strategy_of_framework(cls, value: str | None, info: ValidationInfo) -> str | None:
+        """Check that the strategy belongs to the framework, or default to that one's first."""
         framework = info.data.get("framework")
         if framework is None:
             return value  # that field has its own error
-        row = FRAMEWORKS[framework]
-        known = {strategy.name: strategy for strategy in row.strategies}
+        definition = FRAMEWORKS[framework]
+        known = {strategy.name: strategy for strategy in definition.strategies}
         if value is not None and value not in known:
             names = ", ".join(filter(None, known)) or "none (leave it out)"
             raise make_spec_error(f"{value} does not belong to {framework}; use {names}")
-        return value or row.strategies[0].name
+        return value or definition.strategies[0].name
 
     @field_validator("command")
     @classmethod
@@ -342,7 +343,7 @@ class JobSpec(SpecSection):
             raise make_spec_error(
                 "must not contain NUL (\\u0000): Linux cannot pass it to a process"
             )
-        size = sum(len(argument.encode()) + 1 for argument in value)
+        size = sum(len(argument.encode()) + 1 for argument in value)  # each ends with NUL
         if size > MAX_TEXT_BYTES:
             raise make_spec_error(
                 f"has {size} bytes; at most {MAX_TEXT_BYTES} are possible, "
@@ -364,8 +365,8 @@ class JobSpec(SpecSection):
     def _env_can_be_set(cls, value: dict[str, str], info: ValidationInfo) -> dict[str, str]:
         if any("\0" in text for text in value.values()):
             raise make_spec_error("values must not contain NUL (\\u0000)")
-        size = sum(len(name) + len(text.encode()) + 2 for name, text in value.items())
-        # The upgrade from 0.2 doubles each dollar sign.
+        size = sum(len(name) + len(text.encode()) + 2 for name, text in value.items())  # = and NUL
+        # A stored spec may be larger, because the upgrade from 0.2 doubles each dollar sign.
         if size > MAX_TEXT_BYTES and info.context != STORED:
             raise make_spec_error(
                 f"has {size} bytes; at most {MAX_TEXT_BYTES} are possible, "
@@ -378,6 +379,7 @@ class JobSpec(SpecSection):
     def _secrets_are_few_and_their_own(
         cls, value: dict[str, SecretStr | None], info: ValidationInfo
     ) -> dict[str, SecretStr | None]:
+        """Refuse secrets that are also in ``env``, or too large together."""
         both = sorted(value.keys() & info.data.get("env", {}).keys())
         if both:
             raise make_spec_error(
@@ -395,11 +397,12 @@ class JobSpec(SpecSection):
     @field_validator("resources")
     @classmethod
     def _roles_fill_the_nodes(cls, value: Resources, info: ValidationInfo) -> Resources:
+        """Check that the roles spread evenly over the nodes, and set ``processes_per_node``."""
         if info.data.get("roles") is None:
             return value
         ranks = len(info.data["roles"].by_rank)
-        per_node, rest = divmod(ranks, value.nodes)
-        if rest or per_node > 64:
+        per_node, remainder = divmod(ranks, value.nodes)
+        if remainder or per_node > 64:
             text = (
                 f"roles has {ranks} ranks, and each of {value.nodes} nodes needs the same number, "
                 "1 to 64; change nodes or roles"
@@ -418,39 +421,47 @@ class JobSpec(SpecSection):
 
     @model_validator(mode="after")
     def _roles_fit_the_strategy(self) -> JobSpec:
-        names = [str(strategy.name) for strategy in STRATEGIES if strategy.has_roles]
-        if self.roles is None and self.strategy in names:
+        strategies_with_roles = [
+            str(strategy.name) for strategy in STRATEGIES if strategy.has_roles
+        ]
+        if self.roles is None and self.strategy in strategies_with_roles:
             raise make_spec_error(
                 f"is required for {self.strategy}; for example, use {{chief: 1, worker: 2, ps: 1}}",
                 "roles",
             )
-        if self.roles is not None and self.strategy not in names:
+        if self.roles is not None and self.strategy not in strategies_with_roles:
             raise make_spec_error(
-                f"works only with strategy {format_choices(names)}; remove it", "roles"
+                f"works only with strategy {format_choices(strategies_with_roles)}; remove it",
+                "roles",
             )
         return self
 
     @model_validator(mode="after")
     def _resources_fit_the_strategy(self) -> JobSpec:
-        r = self.resources
+        """Check the resources of a strategy with one process. Only that may set its devices."""
+        resources = self.resources
         if self.one_process and not self.needs_strategy:
-            if r.nodes != 1:
+            if resources.nodes != 1:
                 raise make_spec_error(
-                    f"{self.strategy} runs on one node, not {r.nodes}; set it to 1",
+                    f"{self.strategy} runs on one node, not {resources.nodes}; set it to 1",
                     "resources.nodes",
                 )
-            if r.processes_per_node != 1:
+            if resources.processes_per_node != 1:
                 text = (
                     f"{self.strategy} has one process for all devices, "
-                    f"not {r.processes_per_node}; set it to 1 and use devices_per_node"
+                    f"not {resources.processes_per_node}; set it to 1 and use devices_per_node"
                 )
                 raise make_spec_error(text, "resources.processes_per_node")
-            if r.devices_per_node and 0 < r.gpus_per_node < r.devices_per_node:
+            if (
+                resources.devices_per_node
+                and 0 < resources.gpus_per_node < resources.devices_per_node
+            ):
                 raise make_spec_error(
-                    f"{r.devices_per_node} is more than gpus_per_node = {r.gpus_per_node}",
+                    f"{resources.devices_per_node} is more than "
+                    f"gpus_per_node = {resources.gpus_per_node}",
                     "resources.devices_per_node",
                 )
-        elif r.devices_per_node is not None:
+        elif resources.devices_per_node is not None:
             names = format_choices(
                 [str(strategy.name) for strategy in STRATEGIES if strategy.one_process]
             )
@@ -462,20 +473,23 @@ class JobSpec(SpecSection):
 
     @model_validator(mode="after")
     def _the_command_fits_the_resources(self, info: ValidationInfo) -> JobSpec:
+        """Check that the options of a launcher such as torchrun agree with ``resources``."""
+        if info.context == STORED:
+            return self
+        resources = self.resources
+        is_open = "processes_per_node" in resources.left_open
+        ranks_per_node = None if is_open else resources.processes_per_node
         try:
-            if info.context != STORED and (launch := parse_launch(self.framework, self.command)):
-                ranks = (
-                    None
-                    if "processes_per_node" in self.resources.left_open
-                    else self.resources.processes_per_node
-                )
-                launch.check(self.resources.nodes, ranks, self.resources.gpus_per_node)
+            launch = parse_launch(self.framework, self.command)
+            if launch:
+                launch.check(resources.nodes, ranks_per_node, resources.gpus_per_node)
         except BadCommand as error:
             raise make_spec_error(str(error)[:500], "command") from None
         return self
 
     @model_validator(mode="after")
     def _the_script_can_resume(self) -> JobSpec:
+        """Check that ``restart.resume`` can work with the job's runtime and its command."""
         resume = self.restart.resume
         if resume is None:
             return self
@@ -485,14 +499,16 @@ class JobSpec(SpecSection):
                 "restart.resume.when",
             )
         try:
-            add_arguments(self.command, resume.args)
+            add_arguments(self.command, resume.args)  # only to check that it can
         except ValueError as error:
             raise make_spec_error(str(error), "restart.resume.args") from None
         return self
 
     @model_validator(mode="after")
     def _the_runtime_has_its_files(self) -> JobSpec:
-        for name in ("requirements", "project") if self.runtime and self.bundle is None else ():
+        if not self.runtime or self.bundle is not None:
+            return self
+        for name in ("requirements", "project"):
             if getattr(self.runtime, name) is not None:
                 raise make_spec_error(
                     "names a path in the job's code, but the job has none; add `working_dir: .`",
@@ -531,6 +547,7 @@ class JobSpec(SpecSection):
 
     @model_validator(mode="after")
     def _the_set_can_run(self) -> JobSpec:
+        """Check the rules of a study or a sweep that involve other sections."""
         if self.study and (self.sweep or self.trial):
             raise make_spec_error(
                 "a study runs trials of one job; remove it", "sweep" if self.sweep else "trial"
@@ -558,23 +575,21 @@ class JobSpec(SpecSection):
 
     @property
     def caveat(self) -> str:
-        """A limit of the strategy or the resources that the submitter should know; empty if there
-        is none.
-        """
-        sharing = sharing_caveat(
-            self.framework, self.resources.processes_per_node, self.resources.gpus_per_node
-        )
-        of_ranks = (
-            find_strategy(self.framework, self.strategy).caveat or sharing or self._idle_caveat
-        )
-        return ". ".join(
-            filter(None, (of_ranks, confinement_caveat(self.env, self.resources.gpus_per_node)))
-        )
+        """A limit of the strategy or the resources that the submitter should know; may be empty."""
+        gpus = self.resources.gpus_per_node
+        about_strategy = find_strategy(self.framework, self.strategy).caveat
+        about_sharing = sharing_caveat(self.framework, self.resources.processes_per_node, gpus)
+        about_ranks = (
+            about_strategy or about_sharing or self._idle_caveat
+        )  # only the first is shown
+        caveats = (about_ranks, confinement_caveat(self.env, gpus))
+        return ". ".join(caveat for caveat in caveats if caveat)
 
     @property
     def has_gpus_without_rank(self) -> bool:
-        """Whether the strategy wants a rank for each GPU, but the job has fewer. Only a measurement
-        shows that they are idle.
+        """Whether the strategy wants a rank for each GPU, but the job has fewer.
+
+        The other GPUs may still be in use. Only a measurement shows that they are idle.
         """
         wants_more = find_strategy(self.framework, self.strategy).rank_per_gpu
         return wants_more and self.resources.processes_per_node < self.resources.gpus_per_node
@@ -622,10 +637,12 @@ def dump_spec(spec: JobSpec) -> dict[str, Any]:
 
 
 def dump_redacted_spec(spec: JobSpec) -> dict[str, Any]:
-    """Return ``dump_spec`` for people, with null for ``find_secrets`` variables too, since output
-    ends up in tickets and chats.
+    """Like ``dump_spec``, but with null for each variable in ``env`` that looks like a secret.
+
+    Use it for output to people, which ends up in tickets and chats.
     """
-    whole = dump_spec(spec)
-    for each in (whole, *(whole["study"]["others"] if spec.study else ())):
-        each["env"] = each["env"] | dict.fromkeys(find_secrets(each["env"]))
-    return whole
+    document = dump_spec(spec)
+    compared_specs = document["study"]["others"] if spec.study else ()
+    for dumped in (document, *compared_specs):
+        dumped["env"] = dumped["env"] | dict.fromkeys(find_secrets(dumped["env"]))
+    return document

@@ -21,7 +21,8 @@ _IMAGE = re.compile(
 )
 
 
-def _requirement(text: str) -> str:
+def _check_requirement(text: str) -> str:
+    """Refuse a package that pip would not understand, or whose URL has a literal password."""
     if any(has_url_secret(url) and "${" not in url for url in text.split() if "://" in url):
         raise make_spec_error(
             "must not contain a password or token; "
@@ -40,6 +41,7 @@ def _requirement(text: str) -> str:
 
 
 def _below_working_dir(path: str) -> str:
+    """Return the normalized path. Refuse one that is absolute, or leaves the working directory."""
     if posixpath.normpath(path).partition("/")[0] in ("", ".."):
         raise make_spec_error(
             "must be a relative path inside working_dir, because the nodes get only that folder"
@@ -47,7 +49,7 @@ def _below_working_dir(path: str) -> str:
     return posixpath.normpath(path)
 
 
-def _image(name: str) -> str:
+def _check_image_name(name: str) -> str:
     if not _IMAGE.fullmatch(name):
         raise make_spec_error(
             "must be an image such as pytorch/pytorch:2.6.0 or NAME@sha256:DIGEST, "
@@ -72,7 +74,7 @@ class Runtime(SpecSection):
             "uv finds it on the node's PATH, or downloads it."
         ),
     )
-    packages: tuple[Annotated[SingleLine, AfterValidator(_requirement)], ...] = Field(
+    packages: tuple[Annotated[SingleLine, AfterValidator(_check_requirement)], ...] = Field(
         default=(),
         strict=False,
         max_length=1000,
@@ -101,7 +103,7 @@ class Runtime(SpecSection):
             "KeepStep does not change it."
         ),
     )
-    image: Annotated[SingleLine, AfterValidator(_image)] | None = Field(
+    image: Annotated[SingleLine, AfterValidator(_check_image_name)] | None = Field(
         default=None,
         description=(
             "Container image with Python 3.10 or newer to build on, "
@@ -124,13 +126,9 @@ class Runtime(SpecSection):
     @field_validator("setup", mode="before")
     @classmethod
     def _a_string_is_for_bash(cls, value: object) -> object:
-        return (
-            ("bash", "-eo", "pipefail", "-c", value)
-            if isinstance(value, str)
-            else tuple(value)
-            if isinstance(value, list)
-            else value
-        )
+        if isinstance(value, str):
+            return ("bash", "-eo", "pipefail", "-c", value)
+        return tuple(value) if isinstance(value, list) else value
 
     @field_validator("requirements")
     @classmethod
@@ -146,7 +144,10 @@ class Runtime(SpecSection):
 
     @model_validator(mode="after")
     def _one_base(self) -> Runtime:
-        for name in ("venv", "image") if self.inherit else ():
+        """Refuse ``inherit`` together with another environment to build on."""
+        if not self.inherit:
+            return self
+        for name in ("venv", "image"):
             if getattr(self, name) is not None:
                 raise make_spec_error(
                     f"cannot build on both the node's packages and runtime.{name}; remove one",

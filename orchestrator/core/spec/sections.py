@@ -164,7 +164,10 @@ class Resources(SpecSection):
     )
     @classmethod
     def _one_or_several(cls, value: object) -> object:
-        return () if value is None else value if isinstance(value, list | tuple) else (value,)
+        """Accept null and a single name in place of a list."""
+        if value is None:
+            return ()
+        return value if isinstance(value, list | tuple) else (value,)
 
     @field_validator("gpu_type")
     @classmethod
@@ -220,6 +223,7 @@ class Roles(SpecSection):
 
     @property
     def by_rank(self) -> tuple[str, ...]:
+        """The role of each rank, such as ("chief", "worker", "worker", "ps")."""
         return tuple(role for role, count in self for _ in range(count))
 
 
@@ -586,6 +590,7 @@ class StartFrom(SpecSection):
             return value
         if has_url_secret(value):
             raise make_spec_error(NO_PASSWORD)
+        # A local URL needs three slashes, or its path would be relative.
         if (
             value.startswith("~")
             or ".." in value.split("/")
@@ -603,7 +608,9 @@ class StartFrom(SpecSection):
             raise make_spec_error(
                 "cannot be combined with `path`, which names one checkpoint; remove one of them"
             )
-        if value is None and info.field_name == "job" and info.data.get("path", "invalid") is None:
+        # A path that is invalid is missing from ``info.data``, and has its own error.
+        has_no_path = "path" in info.data and info.data["path"] is None
+        if value is None and info.field_name == "job" and has_no_path:
             raise make_spec_error(
                 "is required without `path`; give the id or name of a job, "
                 "or the path of a checkpoint"

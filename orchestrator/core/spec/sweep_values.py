@@ -10,6 +10,7 @@ import math
 import re
 from collections.abc import Callable
 from functools import lru_cache
+from itertools import pairwise
 from random import Random
 
 from keepstep.command.command_line import SHELL, split_command
@@ -23,54 +24,59 @@ _PLAIN = re.compile(r"[\w.,:/@%+-]+")  # means the same to a shell, quoted or no
 
 
 def member_values(sweep: Sweep, number: int) -> dict[str, str]:
-    """Return the variables of a member. In a grid, the last parameter changes fastest."""
+    """Return the variables of the sweep's member ``number``.
+
+    If a parameter is continuous, all are drawn at random. Otherwise the member takes a point of the
+    grid, in which the last parameter changes fastest.
+    """
     combinations = sweep.combinations
     if combinations is None:
         return {
-            name: _draw(parameter, Random(f"{sweep.seed} {name} {number}").random())
+            name: _draw_value(parameter, Random(f"{sweep.seed} {name} {number}").random())
             for name, parameter in sweep.parameters.items()
         }
-    place = (
-        number
-        if sweep.size == combinations
-        else _sample(sweep.seed, combinations, sweep.size)[number]
-    )
+    grid_index = number
+    if sweep.size != combinations:  # the sweep covers only a random part of the grid
+        grid_index = _sample_grid(sweep.seed, combinations, sweep.size)[number]
+    # Split the index into one digit per parameter.
     chosen = {}
     for name, parameter in reversed(sweep.parameters.items()):
         options = list_choices(parameter) or ()
-        place, index = divmod(place, len(options))
+        grid_index, index = divmod(grid_index, len(options))
         chosen[name] = str(options[index])
     return dict(reversed(chosen.items()))
 
 
-def _draw(parameter: SweepParameter, dice: float) -> str:
+def _draw_value(parameter: SweepParameter, quantile: float) -> str:
+    """Return a parameter's value for a random ``quantile`` in [0, 1), as text."""
     options = list_choices(parameter)
     if options:
-        return str(options[int(dice * len(options))])
+        return str(options[int(quantile * len(options))])
     assert isinstance(parameter, dict)
     ((kind, (low, high)),) = parameter.items()
     value = (
-        low + dice * (high - low)
+        low + quantile * (high - low)
         if kind == "uniform"
-        else math.exp(math.log(low) + dice * math.log(high / low))
+        else math.exp(math.log(low) + quantile * math.log(high / low))
     )
-    return repr(min(high, max(low, float(f"{value:.6g}"))))
+    rounded = float(f"{value:.6g}")
+    return repr(min(high, max(low, rounded)))  # rounding must not leave the interval
 
 
 @lru_cache(maxsize=16)
-def _sample(seed: int, combinations: int, count: int) -> list[int]:
-    """Return different places in a grid.
+def _sample_grid(seed: int, combinations: int, count: int) -> list[int]:
+    """Return ``count`` different random indexes below ``combinations``.
 
     ``random`` is the only method that gives the same numbers in every version of Python.
     """
-    dice = Random(seed)
-    places = dict[int, None]()
-    while len(places) < count:
-        bits = 53 * (1 + combinations.bit_length() // 32)
-        places[
-            sum(int(dice.random() * 2**53) << shift for shift in range(0, bits, 53)) % combinations
-        ] = None
-    return list(places)
+    generator = Random(seed)
+    # Each call gives 53 random bits. Join enough of them that the modulo is nearly uniform.
+    bits = 53 * (1 + combinations.bit_length() // 32)
+    indexes = dict[int, None]()  # an ordered set
+    while len(indexes) < count:
+        number = sum(int(generator.random() * 2**53) << shift for shift in range(0, bits, 53))
+        indexes[number % combinations] = None
+    return list(indexes)
 
 
 def member_spec(spec: JobSpec, number: int) -> JobSpec:
@@ -78,11 +84,18 @@ def member_spec(spec: JobSpec, number: int) -> JobSpec:
     return with_values(spec, member_name(spec, str(number)), member_values(spec.sweep, number))
 
 
-def with_values(spec: JobSpec, name: str, own: dict[str, str]) -> JobSpec:
-    """Return the spec of a member, without checking it."""
-    # As in the command.
-    literal = {variable: escape_dollars(value) for variable, value in own.items()}
-    changes = {"name": name, "env": spec.env | literal, "command": _command(spec.command, own)}
+def with_values(spec: JobSpec, name: str, values: dict[str, str]) -> JobSpec:
+    """Return the spec of a sweep's member, with ``values`` in its environment and its command.
+
+    The result is not validated.
+    """
+    # Values are literal in the command, so a dollar sign must not expand in ``env`` either.
+    literal = {variable: escape_dollars(value) for variable, value in values.items()}
+    changes = {
+        "name": name,
+        "env": spec.env | literal,
+        "command": _fill_command(spec.command, values),
+    }
     return spec.model_copy(update=changes | {"sweep": None, "after": (), "max_cost": None})
 
 
@@ -91,62 +104,75 @@ def needs_shell(value: str) -> bool:
     return not _PLAIN.fullmatch(value)
 
 
-def _length(value: str) -> int:
-    return len(value.strip() and value.encode())
+def _significant_bytes(value: str) -> int:
+    """Return the size of a value, or 0 if it is blank."""
+    return len(value.encode()) if value.strip() else 0
 
 
-def find_extreme_values(sweep: Sweep, key: Callable[[str], int] = _length) -> list[dict[str, str]]:
-    """Return each parameter's least and greatest value by ``key``. The default shows whether a
-    command gets empty or too long.
+def find_extreme_values(
+    sweep: Sweep, key: Callable[[str], int] = _significant_bytes
+) -> list[dict[str, str]]:
+    """Return two sets of a member's variables: each parameter's least value, and its greatest.
+
+    They are compared by ``key``. The default shows whether a command gets empty or too long.
     """
-    numbers = ("0", str(-1e15))
-    lists = {
-        name: each if isinstance(each, tuple) else numbers
-        for name, each in sweep.parameters.items()
-    }
-    return [{name: pick(each, key=key) for name, each in lists.items()} for pick in (min, max)]
+    short_and_long_number = ("0", str(-1e15))  # they stand for the values of an interval
+    least = {}
+    greatest = {}
+    for name, parameter in sweep.parameters.items():
+        values = parameter if isinstance(parameter, tuple) else short_and_long_number
+        least[name] = min(values, key=key)
+        greatest[name] = max(values, key=key)
+    return [least, greatest]
 
 
 def member_name(spec: JobSpec, suffix: str) -> str:
+    """Return NAME-SUFFIX, with the name cut so that the whole has at most 200 characters."""
     return f"{spec.name[: 199 - len(suffix)]}-{suffix}"
 
 
-def expanded_bytes(command: tuple[str, ...], own: dict[str, str]) -> int:
+def expanded_bytes(command: tuple[str, ...], values: dict[str, str]) -> int:
     """Return the size of a command with these values for $NAME, without building it."""
-    sizes = {name: len(value.encode()) for name, value in own.items()}
+    sizes = {name: len(value.encode()) for name, value in values.items()}
     total = 0
     for word in command:
         total += len(word.encode()) + 1
-        for found in _REFERENCE.finditer(word):
-            name = found[1] or found[2]
+        for reference in _REFERENCE.finditer(word):
+            name = reference[1] or reference[2]  # from $NAME or ${NAME}
             if name in sizes:
-                total += sizes[name] - len(found[0])
+                total += sizes[name] - len(reference[0])
     return total
 
 
-def _command(command: tuple[str, ...], own: dict[str, str]) -> tuple[str, ...]:
-    """Put in the values for $NAME.
+def _fill_command(command: tuple[str, ...], values: dict[str, str]) -> tuple[str, ...]:
+    """Return the command with a member's ``values`` in place of $NAME and ${NAME}.
 
-    A command that needed a shell only for that gets its warm start back.
+    A command that needed a shell only for that runs without one, and so gets its warm start back.
     """
 
     def fill(text: str, is_script: bool) -> str:
-        def value(found: re.Match[str]) -> str:
-            new = own.get(found[1] or found[2])
-            return found[0] if new is None or (is_script and needs_shell(new)) else new
+        """In a script, leave a value that a shell would misread for that shell to expand."""
 
-        return _REFERENCE.sub(value, text)
+        def substitute(reference: re.Match[str]) -> str:
+            value = values.get(reference[1] or reference[2])
+            if value is None or (is_script and needs_shell(value)):
+                return reference[0]
+            return value
 
-    if expanded_bytes(command, own) > MAX_TEXT_BYTES:  # admission refuses such a sweep
+        return _REFERENCE.sub(substitute, text)
+
+    if expanded_bytes(command, values) > MAX_TEXT_BYTES:  # admission refuses such a sweep
         return command
-    if command[:-1] != SHELL:
+    if command[:-1] != SHELL:  # a list of words, in which the one after -c is a script
         return tuple(
-            fill(word, is_script=before == "-c")
-            for before, word in zip(("", *command), command, strict=False)
+            fill(word, is_script=previous == "-c") for previous, word in pairwise(("", *command))
         )
+    script = command[-1]
     try:
-        plain = tuple(split_command(fill(command[-1], is_script=True)))
+        filled = tuple(split_command(fill(script, is_script=True)))
     except ValueError:
         return command
-    # Those can keep a shell from expanding.
-    return command if plain[:-1] == SHELL or re.search(r"'|\\\$", command[-1]) else plain
+    still_needs_shell = filled[:-1] == SHELL
+    # A single quote or an escaped dollar sign can keep a shell from expanding a variable.
+    may_be_literal = re.search(r"'|\\\$", script)
+    return command if still_needs_shell or may_be_literal else filled

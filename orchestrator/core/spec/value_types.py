@@ -57,8 +57,9 @@ OrLatest = BeforeValidator(
 
 
 def make_spec_error(message: str, field: str | None = None) -> PydanticCustomError:
-    """Return an error for a KeepStep rule. ``field``: dotted name of the bad field, if it is not
-    the one being validated.
+    """Return the error that a validator raises for one of KeepStep's own rules.
+
+    ``field``: the dotted name of the bad field, if it is not the one being validated.
     """
     return PydanticCustomError("keepstep", "{text}", {"text": message, "field": field})
 
@@ -101,13 +102,15 @@ EnvName = Annotated[
 
 
 def is_env_name(text: str) -> bool:
-    """Return whether ``text`` is a valid variable name. If a name under `secrets` is not, it may be
-    a secret value by mistake.
+    """Return whether ``text`` is a valid variable name.
+
+    If a name under `secrets` is not, it may be a secret value by mistake.
     """
     return len(text) <= LONGEST_NAME and ENV_NAME.fullmatch(text) is not None
 
 
 def _number_as_text(value: object) -> object:
+    """Turn a number into text, so that YAML needs no quotes for it. Leave all else, even a bool."""
     return repr(value) if type(value) in (int, float) else value
 
 
@@ -127,7 +130,8 @@ Argument = Annotated[
 ]
 
 
-def _split(value: object) -> object:
+def _parse_command(value: object) -> object:
+    """Turn a command into a list of words: split a string, and convert the numbers in a list."""
     # Splitting a long word takes quadratic time.
     if isinstance(value, str) and len(value) > MAX_TEXT_BYTES:
         raise make_spec_error(
@@ -135,13 +139,11 @@ def _split(value: object) -> object:
             "put long text into a file"
         )
     try:
-        return (
-            split_command(value)
-            if isinstance(value, str)
-            else list(map(_number_as_text, value))
-            if isinstance(value, list | tuple)
-            else value
-        )
+        if isinstance(value, str):
+            return split_command(value)
+        if isinstance(value, list | tuple):
+            return list(map(_number_as_text, value))
+        return value
     except ValueError as error:
         raise make_spec_error(str(error)) from None
 
@@ -153,11 +155,12 @@ _CommandInput = (
 Command = Annotated[
     tuple[str, ...],
     Field(strict=False, min_length=1, max_length=1000),
-    BeforeValidator(_split, json_schema_input_type=_CommandInput),
+    BeforeValidator(_parse_command, json_schema_input_type=_CommandInput),
 ]
 
 
 def _secret_can_be_set(value: SecretStr | None, info: ValidationInfo) -> SecretStr | None:
+    """Refuse a secret that cannot be an environment variable. Only a submit must give its value."""
     if value is None:
         if info.context == SUBMITTED:
             raise make_spec_error(NO_VALUE)
@@ -167,7 +170,7 @@ def _secret_can_be_set(value: SecretStr | None, info: ValidationInfo) -> SecretS
         raise make_spec_error("must not be empty; give it a value, or leave it out")
     if "\0" in text:
         raise make_spec_error("must not contain NUL (\\u0000)")
-    if any("\ud800" <= c <= "\udfff" for c in text):
+    if any("\ud800" <= c <= "\udfff" for c in text):  # lone surrogates
         raise make_spec_error("must be text in UTF-8")
     return value
 

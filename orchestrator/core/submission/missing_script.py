@@ -39,9 +39,10 @@ def find_script(spec: JobSpec) -> str | None:
 
     None if only the node can tell.
     """
-    member = (
-        with_values(spec, spec.name, find_extreme_values(spec.sweep)[0]) if spec.sweep else spec
-    )
+    member = spec
+    if spec.sweep:  # fill in the placeholders with the values of any one member
+        values, _ = find_extreme_values(spec.sweep)
+        member = with_values(spec, spec.name, values)
     command = rank_command(spec.framework, member.command)
     program = find_python_program(command)
     if program is not None and program.kind == "script":
@@ -50,7 +51,7 @@ def find_script(spec: JobSpec) -> str | None:
         script = command[0].removeprefix("./")
     else:
         return None
-    if spec.inputs and script.startswith("inputs/"):
+    if spec.inputs and script.startswith("inputs/"):  # it comes from an input, not from the code
         return None
     if spec.sweep and not any(script in word for word in spec.command):  # a parameter chooses it
         return None
@@ -58,9 +59,7 @@ def find_script(spec: JobSpec) -> str | None:
 
 
 def explain_missing(spec: JobSpec, script: str, files: Collection[str]) -> MissingScript | None:
-    """Return what is wrong if ``script`` is not among ``files``, the entries of the job's
-    bundle.
-    """
+    """Return what is wrong if ``script`` is not among the ``files`` of the job's bundle."""
     if any(_provides(file, script) for file in files):
         return None
     script = script[:300]
@@ -70,17 +69,21 @@ def explain_missing(spec: JobSpec, script: str, files: Collection[str]) -> Missi
         )
     runtime_may_add_it = spec.runtime is not None and bool(spec.runtime.image or spec.runtime.setup)
     return MissingScript(
-        f"{script} is not in the job's code. {_advise(spec, script, files)}",
+        f"{script} is not in the job's code. {_advise_on_missing_script(spec, script, files)}",
         refuses=not runtime_may_add_it,
     )
 
 
 def _provides(file: str, script: str) -> bool:
-    """Python also runs a folder, and a folder inside a zip file."""
+    """Return whether this file of the bundle lets Python run ``script``.
+
+    Besides a file, Python also runs a folder, and a folder inside a zip file.
+    """
     return file == script or file.startswith(f"{script}/") or script.startswith(f"{file}/")
 
 
-def _advise(spec: JobSpec, script: str, files: Collection[str]) -> str:
+def _advise_on_missing_script(spec: JobSpec, script: str, files: Collection[str]) -> str:
+    """Return the likeliest remedy: drop an ignore rule, or use the file with the nearest name."""
     rule = find_ignore_rule(script, spec.left_out)
     if rule is not None:
         return f"It was left out by {rule}; {REMEDY}"
@@ -92,7 +95,7 @@ def _advise(spec: JobSpec, script: str, files: Collection[str]) -> str:
         )
     advice = f"The nearest file is {nearest}; write that in the command"
     folder, _, inside = nearest.partition("/")
-    if inside == script:
+    if inside == script:  # the user has sent the parent of the code's folder
         return (
             f"{advice}, or send only that folder: `(cd {shlex.quote(folder)} && zip -r -FS "
             "../code.zip .)`"

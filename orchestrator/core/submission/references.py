@@ -56,10 +56,10 @@ def list_named_references(spec: JobSpec, origin: Origin | None) -> Iterator[Data
     """Yield the references to data that a job names by id."""
     if origin is not None and origin.job_id:
         yield DataReference(ReferenceKind.START_FROM, origin.job_id, posixpath.basename(origin.url))
-    for each in with_compared_specs(spec):
-        if each.bundle is not None:
-            yield DataReference(ReferenceKind.BUNDLE, each.bundle)
-        for source in each.inputs.values():
+    for variant in with_compared_specs(spec):
+        if variant.bundle is not None:
+            yield DataReference(ReferenceKind.BUNDLE, variant.bundle)
+        for source in variant.inputs.values():
             if isinstance(source, JobOutput):
                 yield DataReference(ReferenceKind.INPUT, source.job)
             elif source.startswith(SCHEME):
@@ -70,10 +70,10 @@ def list_paths(spec: JobSpec, origin: Origin | None) -> Iterator[tuple[Reference
     """Yield the paths and URLs that a job needs. Only storage knows whose data they lead to."""
     if origin is not None and not origin.job_id:
         yield ReferenceKind.START_FROM, origin.url
-    for each in with_compared_specs(spec):
-        if each.checkpoint.storage is not None:
-            yield ReferenceKind.STORAGE, each.checkpoint.storage
-        for source in each.inputs.values():
+    for variant in with_compared_specs(spec):
+        if variant.checkpoint.storage is not None:
+            yield ReferenceKind.STORAGE, variant.checkpoint.storage
+        for source in variant.inputs.values():
             if isinstance(source, str) and not source.startswith(SCHEME):
                 yield ReferenceKind.INPUT, source
 

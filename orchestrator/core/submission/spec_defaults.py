@@ -1,7 +1,6 @@
-"""Chooses what a job spec leaves out: its name, its strategy, and the ranks, cores and memory that
-go with its GPUs.
+"""Chooses what a job spec leaves out: its name, its strategy, and its ranks, cores and memory.
 
-PURE.
+PURE. The last three follow from its GPUs.
 
 Invariants
 - A value that the user gave always stays.
@@ -44,9 +43,9 @@ from orchestrator.core.spec.sections import (
 )
 from orchestrator.core.spec.sweep_values import find_extreme_values, needs_shell, with_values
 
-# Of a node's cores and memory stays free for jobs without GPUs, and at least the default size of
-# one.
-RESERVE = 0.1
+# This share of a node's cores and memory stays free for jobs without GPUs, and at least the default
+# size of one such job.
+RESERVED_SHARE = 0.1
 _ASSIGNMENT = re.compile(r"\w+=")
 
 
@@ -59,7 +58,7 @@ def list_unset_fields(spec: JobSpec) -> tuple[str, ...]:
 
 
 def apply_defaults(spec: JobSpec, nodes: Sequence[Node]) -> JobSpec:
-    """Return the spec without open fields.
+    """Return the spec with a value for each field that the user has left to KeepStep.
 
     Raises InvalidSpecError if no valid number of ranks fits it.
     """
@@ -67,6 +66,7 @@ def apply_defaults(spec: JobSpec, nodes: Sequence[Node]) -> JobSpec:
     if not spec.name:
         spec = spec.model_copy(update={"name": derive_name(command)})
     if spec.needs_strategy:
+        # Take the framework's first strategy that can span several processes.
         strategy = next(
             each for each in FRAMEWORKS[spec.framework].strategies if not each.one_process
         )
@@ -84,12 +84,11 @@ def apply_defaults(spec: JobSpec, nodes: Sequence[Node]) -> JobSpec:
             defaults | spec.resources.model_dump(exclude_unset=True)
         )
     except ValidationError as error:
-        raise InvalidSpecError(
-            *(
-                FieldError(f"resources.{each.field}", each.message)
-                for each in list_field_errors(error, Resources)
-            )
-        ) from error
+        problems = [
+            FieldError(f"resources.{problem.field}", problem.message)
+            for problem in list_field_errors(error, Resources)
+        ]
+        raise InvalidSpecError(*problems) from error
     return spec.model_copy(update={"resources": resources})
 
 
@@ -121,11 +120,12 @@ def _pick_member_command(spec: JobSpec) -> tuple[str, ...]:
     """
     if spec.sweep is None:
         return spec.command
-    plainest, other = (
-        with_values(spec, spec.name, values).command
-        for values in find_extreme_values(spec.sweep, needs_shell)
-    )
-    if other[:-1] == SHELL and plainest[:-1] != SHELL and find_tool(plainest):
+    plainest_values, other_values = find_extreme_values(spec.sweep, needs_shell)
+    plainest = with_values(spec, spec.name, plainest_values).command
+    other = with_values(spec, spec.name, other_values).command
+    # A shell command is SHELL followed by one word, its script.
+    only_some_need_shell = other[:-1] == SHELL and plainest[:-1] != SHELL
+    if only_some_need_shell and find_tool(plainest):
         # Inside a shell, each rank would run the launcher, and so start all ranks again.
         problem = (
             "starts a launcher, and only some of the sweep's values need a shell, "
@@ -141,8 +141,9 @@ def _pick_member_command(spec: JobSpec) -> tuple[str, ...]:
 
 
 def derive_name(command: Sequence[str]) -> str:
-    """Return the name of the script or module, else of the program; "job" if that is not a valid
-    name.
+    """Return a job name for a command: that of its script or module, or else of its program.
+
+    It is "job" if that would not be a valid name.
     """
     if tuple(command[:-1]) == SHELL:
         command = _find_main_words(command[-1]) or command
@@ -150,9 +151,8 @@ def derive_name(command: Sequence[str]) -> str:
     if program is not None and program.kind == "module":
         name = program.argv[0]
     else:
-        name = PurePosixPath(
-            next((word for word in command if word.endswith((".py", ".sh"))), command[0])
-        ).stem
+        scripts = [word for word in command if word.endswith((".py", ".sh"))]
+        name = PurePosixPath(scripts[0] if scripts else command[0]).stem
     name = name[:200].strip()
     is_invalid = (
         not name.strip(".") or "/" in name or JOB_ID.fullmatch(name) or any(map(is_hidden, name))
@@ -170,8 +170,9 @@ def _find_main_words(script: str) -> list[str]:
 
 
 def _count_ranks(spec: JobSpec, command: Sequence[str]) -> int:
-    """Return the ranks per node.
+    """Return the default number of ranks per node.
 
+    That is what a launcher in the command asks for, or else one per GPU if the strategy works so.
     Any program but Python gets one, because a shell script may start its own.
     """
     gpus = spec.resources.gpus_per_node
@@ -190,6 +191,7 @@ def _count_ranks(spec: JobSpec, command: Sequence[str]) -> int:
 
 
 def _is_python_rank(command: Sequence[str]) -> bool:
+    """Return whether the command runs Python code directly, and not a launcher like torchrun."""
     program = find_python_program(command)
     if program is None:
         return command[0].endswith(".py")
@@ -197,7 +199,7 @@ def _is_python_rank(command: Sequence[str]) -> bool:
 
 
 def _share_of_node(resources: Resources, nodes: Sequence[Node]) -> tuple[float, float]:
-    """Return the cores and GiB per node.
+    """Return the default cores and GiB per node: the share of a node that goes with the job's GPUs.
 
     The smallest share counts, so that the job fits on every node that has its GPUs.
     """
@@ -214,16 +216,17 @@ def _share_of_node(resources: Resources, nodes: Sequence[Node]) -> tuple[float, 
     suitable = [node for node in suitable if node.state is NodeState.READY] or suitable
     if not suitable:
         return gpus * DEFAULT_CPUS, gpus * DEFAULT_MEMORY_GB
-    cpus = min(_divide(node.cpus, gpus, node.gpus, DEFAULT_CPUS) for node in suitable)
+    cpus = min(_share_for_gpus(node.cpus, gpus, node.gpus, DEFAULT_CPUS) for node in suitable)
     memory_gb = min(
-        _divide(node.memory_gb, gpus, node.gpus, DEFAULT_MEMORY_GB) for node in suitable
+        _share_for_gpus(node.memory_gb, gpus, node.gpus, DEFAULT_MEMORY_GB) for node in suitable
     )
     return min(cpus, MAX_CPUS), memory_gb
 
 
-def _divide(amount: float, gpus: int, node_gpus: int, least: float) -> float:
-    """Return the part of a node's ``amount`` that goes with ``gpus``, rounded down, but no less
-    than a job without GPUs gets.
+def _share_for_gpus(amount: float, gpus: int, node_gpus: int, least: float) -> float:
+    """Return the part of a node's ``amount`` (cores or memory) that goes with ``gpus`` GPUs.
+
+    It is rounded down, but never below ``least``, which a job without GPUs gets.
     """
-    shared = amount - max(RESERVE * amount, least)
+    shared = amount - max(RESERVED_SHARE * amount, least)
     return max(least, math.floor(shared * gpus / node_gpus))

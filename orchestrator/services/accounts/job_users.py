@@ -48,6 +48,7 @@ class JobUsers:
         return self._cached(job_id, time.monotonic() // CACHE_S)
 
     def _read(self, job_id: str, _period: float) -> FileUser | None:
+        """Look up a job's user. ``_period`` is only part of the cache key, so entries expire."""
         try:
             project = self._projects.of_job(job_id)
         except Unavailable as error:

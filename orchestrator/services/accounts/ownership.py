@@ -16,7 +16,7 @@ from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.errors import ForbiddenError
 from orchestrator.principal import ScopedService
 
-SENDER = "sender:"
+SENDER_PREFIX = "sender:"
 
 
 def list_upload_ids(spec: JobSpec) -> dict[str, str]:
@@ -39,60 +39,66 @@ class OwnershipService(ScopedService):
     def __init__(self, store: SqlProjects) -> None:
         self._store = store
 
-    def _identities(self, permission: Permission) -> set[str] | None:
+    def _list_owner_names(self, permission: Permission) -> set[str] | None:
+        """Return the owners whose items the principal has this permission for.
+
+        These are the user and their projects. None means all owners.
+        """
         projects = self.principal.reach(permission)
-        return (
-            None
-            if projects is None
-            else {f"user:{self.principal.user}", *(f"project:{name}" for name in projects)}
-        )
+        if projects is None:
+            return None
+        return {f"user:{self.principal.user}", *(f"project:{name}" for name in projects)}
 
     def sent(self, item: str) -> None:
         """Note that the principal has proved to have the content."""
-        if self._identities(Permission.RUN) is not None:
+        if self._list_owner_names(Permission.RUN) is not None:  # else they may use all items
             self._store.add_owner([item], f"user:{self.principal.user}")
 
     @property
-    def _sender(self) -> str:
-        return SENDER + self.principal.user
+    def _sender_name(self) -> str:
+        return SENDER_PREFIX + self.principal.user
 
     def began(self, upload_id: str) -> None:
         """Note that the principal has sent the manifest of an upload."""
         if not self.may_use(upload_id):
-            self._store.add_owner([upload_id], self._sender)
+            self._store.add_owner([upload_id], self._sender_name)
 
     def may_send(self, upload_id: str) -> bool:
-        return self.may_use(upload_id) or self._sender in self._store.owners(upload_id)
+        return self.may_use(upload_id) or self._sender_name in self._store.owners(upload_id)
 
     def unproven_sender(self, upload_id: str) -> str | None:
         """Return the user's name if they must still prove that they have the upload's content."""
         return None if self.may_use(upload_id) else self.principal.user
 
     def used_by(self, spec: JobSpec, project: str) -> None:
+        """Make a project an owner of the bundle and the uploads that its new job uses."""
         self._store.add_owner(
             filter(None, (spec.bundle, *list_upload_ids(spec).values())), f"project:{project}"
         )
 
     def may_use(self, item: str) -> bool:
-        own = self._identities(Permission.RUN)
-        return own is None or not own.isdisjoint(self._store.owners(item))
+        owner_names = self._list_owner_names(Permission.RUN)
+        return owner_names is None or not owner_names.isdisjoint(self._store.owners(item))
 
     def visible(self) -> Collection[str] | None:
         """Return the items that the principal may see; None: all."""
-        own = self._identities(Permission.VIEW)
-        return None if own is None else self._store.items_of({*own, self._sender})
+        owner_names = self._list_owner_names(Permission.VIEW)
+        return (
+            None if owner_names is None else self._store.items_of({*owner_names, self._sender_name})
+        )
 
     def require_sole(self, item: str, is_complete: bool) -> None:
-        """Raise ForbiddenError if the item also belongs to others.
+        """Raise ForbiddenError if the principal may not delete an item, because others own it too.
 
-        A mere sender can neither delete a complete upload nor prevent that.
+        Someone who only began to send an upload that is now complete can neither delete it nor
+        prevent its deletion.
         """
-        own = self._identities(Permission.RUN)
-        if own is None:
+        owner_names = self._list_owner_names(Permission.RUN)
+        if owner_names is None:
             return
-        others = self._store.owners(item) - own - {self._sender}
+        others = self._store.owners(item) - owner_names - {self._sender_name}
         if is_complete:
-            others = {owner for owner in others if not owner.startswith(SENDER)}
+            others = {owner for owner in others if not owner.startswith(SENDER_PREFIX)}
         if others or (is_complete and not self.may_use(item)):
             raise ForbiddenError(
                 f"{item} also belongs to other users or projects, so only an admin may delete it"

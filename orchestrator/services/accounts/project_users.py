@@ -57,12 +57,13 @@ class ProjectUsers:
         needs_uid = uid is not None or self._isolate_admins or self._has_other_authors(job, project)
         if needs_uid and uid is None:
             uid = self._store.projects.assign_uid(project.name, self._uids)
-        gets_folder = self._is_in_storage(job)
+        gets_folder = self._is_in_local_server_storage(job)
         if project.unix_user is not None:
             return UnixUser(project.unix_user, gets_folder)
         if not needs_uid:
             return None
-        # With a root server, Ray's token leads from any node to root.
+        # An optional user lets the job run on nodes that cannot switch users. A root server never
+        # allows that, because a job could read Ray's token there and use it to become root.
         optional = os.geteuid() != 0 and not self._isolate_admins
         if uid is None:
             refusal = (
@@ -73,8 +74,9 @@ class ProjectUsers:
         return UnixUser(f"keepstep-{uid}", gets_folder, uid, optional)
 
     def with_user(self, spec: GroupSpec) -> GroupSpec:
-        """Return the spec with its job's Unix user and its parent's folder, and let that user read
-        the job's code and uploads.
+        """Return the spec with its job's Unix user and its parent's folder.
+
+        Also let that user read the job's code and uploads.
         """
         job = self._find_job(spec.job_id)
         if job is None:
@@ -86,7 +88,7 @@ class ProjectUsers:
         if not user.optional:
             self._share_code(spec)
         return replace(
-            spec, unix_user=replace(user, earlier_folders=self._earlier_folders(spec, job))
+            spec, unix_user=replace(user, earlier_folders=self._list_earlier_folders(spec, job))
         )
 
     def _limit_trust(self, spec: GroupSpec, job: Job) -> GroupSpec:
@@ -100,11 +102,12 @@ class ProjectUsers:
         return replace(spec, origin=origin, parent_url=self._find_parent_folder(job))
 
     def _find_parent_folder(self, job: Job) -> str | None:
+        """Return the folder of the job that this one retries, or None if it must not be used."""
         parent = self._find_trusted_job(job.parent, job.project)
         if parent is None:
             return None
-        starts_there = job.origin is not None and job.origin.job_id == parent.id
-        if parent.spec.checkpoint.storage != job.spec.checkpoint.storage and not starts_there:
+        starts_from_parent = job.origin is not None and job.origin.job_id == parent.id
+        if parent.spec.checkpoint.storage != job.spec.checkpoint.storage and not starts_from_parent:
             return None  # the old storage may be why it failed
         return self._roots.folder_of(parent)
 
@@ -113,30 +116,37 @@ class ProjectUsers:
         source = self._find_job(job_id)
         if source is None or source.project == project:
             return source
-        other = self._store.projects.all().get(source.project)
-        return source if other and other.uid is None and other.unix_user is None else None
+        its_project = self._store.projects.all().get(source.project)
+        if its_project and its_project.uid is None and its_project.unix_user is None:
+            return source
+        return None
 
     def _has_other_authors(self, job: Job, project: Project) -> bool:
-        """Return whether someone other than an admin may run jobs in the project, or has submitted
-        this job or one that it retries.
+        """Return whether the job's code may come from someone who is not an admin.
+
+        That is the case if such a user may run jobs in the project, or has submitted this job, its
+        set, or a job that it retries.
         """
         users = self._store.accounts.users()
         if shared_projects([project], users):
             return True
         admins = {FIRST_ADMIN, *(user.name for user in users if user.role is UserRole.ADMIN)}
+        # Follow the chain of sets and retried jobs to the first that no admin submitted.
         source: Job | None = job
         while source is not None and source.user in admins:
             source = self._find_job(source.member_of or source.parent)
         return source is not None
 
     def _share_code(self, spec: GroupSpec) -> None:
+        """Let the job's Unix user read its bundle and its uploads."""
         uploads = [given.url for given in spec.inputs if given.kind == "upload"]
         with suppress(OSError):  # the job then fails with the path that it cannot open
-            open_passages(self._roots.jobs.rpartition("/")[0])
+            storage, _, _ = self._roots.jobs.rpartition("/")
+            open_passages(storage)
             for url in filter(None, (spec.bundle_url, *uploads)):
                 share_by_name(url)
 
-    def _earlier_folders(self, spec: GroupSpec, job: Job) -> tuple[str, ...]:
+    def _list_earlier_folders(self, spec: GroupSpec, job: Job) -> tuple[str, ...]:
         """Return the folders of the project's other jobs that this one reads.
 
         They may date from before the project had its user.
@@ -147,20 +157,24 @@ class ProjectUsers:
             *(given.url for given in spec.inputs),
         ]
         prefix = f"{self._roots.jobs}/"
-        ids = {
+        job_ids = {
             url.removeprefix(prefix).partition("/")[0]
             for url in urls
             if url and url.startswith(prefix)
         }
         folders = []
-        for source in filter(None, map(self._find_job, sorted(ids))):
-            # Else root may still run the code in it.
+        for source in filter(None, map(self._find_job, sorted(job_ids))):
+            # While a job is active, root may still run the code in its folder.
             at_rest = source.state.final or source.state is JobState.SUSPENDED
-            if at_rest and source.project == job.project and self._is_in_storage(source):
+            if (
+                at_rest
+                and source.project == job.project
+                and self._is_in_local_server_storage(source)
+            ):
                 folders.append(prefix + source.id)
         return tuple(folders)
 
-    def _is_in_storage(self, job: Job) -> bool:
+    def _is_in_local_server_storage(self, job: Job) -> bool:
         url = storage_url(job.id, job.spec, self._roots)
         return url == f"{self._roots.jobs}/{job.id}" and local_path(url) is not None
 

@@ -36,6 +36,7 @@ class ProjectView:
 
     @property
     def borrowed(self) -> int:
+        """The number of GPUs that the project uses beyond its quotas."""
         return sum(
             max(0, gpus - self.project.quota.get(name, 0)) for name, gpus in self.used.items()
         )
@@ -74,7 +75,8 @@ class ProjectService(ScopedService):
         self._storage = roots.jobs.rpartition("/")[0]
 
     def all(self) -> list[ProjectView]:
-        types = {
+        """Return all projects with the GPUs that their jobs hold, sorted by name."""
+        gpu_type_by_node = {
             node_id: record.seen.gpu_type or ""
             for record in self._store.nodes.records().values()
             for node_id in record.ids
@@ -86,7 +88,9 @@ class ProjectService(ScopedService):
         }
         for name, node_id, gpus in self._store.projects.held_gpus():
             if name in views:
-                views[name].used[views[name].project.quota_name(types.get(node_id, ""))] += gpus
+                view = views[name]
+                quota_name = view.project.quota_name(gpu_type_by_node.get(node_id, ""))
+                view.used[quota_name] += gpus
         return sorted(views.values(), key=lambda view: view.project.name)
 
     def one(self, name: str) -> ProjectView:
@@ -101,18 +105,20 @@ class ProjectService(ScopedService):
 
     def describe_overbooking(self) -> str:
         """Return a warning if the quotas promise more GPUs than the nodes have; empty otherwise."""
-        have = sum(
+        usable_gpus = sum(
             worker.gpus
             for record in self._store.nodes.records().values()
             if record.takes_jobs
             for worker in record.workers
         )
-        promised = sum(
+        promised_gpus = sum(
             sum(project.quota.values()) for project in self._store.projects.all().values()
         )
+        if promised_gpus <= usable_gpus:
+            return ""
         return (
-            f"the quotas add up to {promised} GPUs, but the nodes that take jobs have {have}, "
-            "so not all can be met" * (promised > have)
+            f"the quotas add up to {promised_gpus} GPUs, but the nodes that take jobs have "
+            f"{usable_gpus}, so not all can be met"
         )
 
     def set(self, name: str, changes: Mapping[str, Any]) -> ProjectView:
@@ -136,13 +142,14 @@ class ProjectService(ScopedService):
             )
             raise RefusedError("limit_below_quota", text, "limit")
         if changes.get("unix_user"):
-            self._prepare_for(project)
+            self._prepare_unix_user(project)
         self._store.projects.save(project, changes)
         self._unix_users.assign_uids()
         self._wake.set()
         return self.one(name)
 
-    def _prepare_for(self, project: Project) -> None:
+    def _prepare_unix_user(self, project: Project) -> None:
+        """Let the project's Unix user reach the storage. Raises RefusedError ``cannot_isolate``."""
         if project.unix_user == "root":
             raise RefusedError(
                 "cannot_isolate",
@@ -179,7 +186,7 @@ class ProjectService(ScopedService):
     def remove(self, name: str) -> None:
         """Remove an unused project. Raises NotFoundError, RefusedError ``project_in_use``.
 
-        A later project of that name would get what this one leaves behind.
+        It must have no jobs or members, because a later project of that name would inherit them.
         """
         view = self.one(name)
         self.principal.audit(project=name)

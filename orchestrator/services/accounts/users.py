@@ -24,8 +24,8 @@ from orchestrator.ports import WallClock
 from orchestrator.principal import Principal, ScopedService
 
 SECRET = re.compile(r"ks_[A-Za-z0-9_-]{43}")  # the prefix lets scanners find a leaked token
-USE_S = 60.0  # the last use of a token is this exact, which saves most requests a write
-EXPIRED_S = 30 * DAY  # expired tokens stay listed for this long
+LAST_USE_PRECISION_S = 60.0  # of a token's last use, so that most requests need no write
+KEEP_EXPIRED_S = 30 * DAY  # expired tokens stay listed for this long
 MOST_TOKENS = 100  # of one user
 
 
@@ -43,11 +43,11 @@ class UserService(ScopedService):
 
     def by_secret(self, secret: str) -> Principal | None:
         """Return the user of a token; None if it is unknown, revoked or expired."""
-        return self._principal(self._store.find_token("sha256", _hash_secret(secret)))
+        return self._authenticate(self._store.find_token("sha256", _hash_secret(secret)))
 
     def by_token_id(self, token_id: str) -> Principal | None:
         """Like ``by_secret``, for a session that was started with that token."""
-        return self._principal(self._store.find_token("id", token_id))
+        return self._authenticate(self._store.find_token("id", token_id))
 
     def sign_in(self, name: str, lifetime_s: float) -> Principal | None:
         """Start the session of a user whom an identity provider has verified.
@@ -58,15 +58,21 @@ class UserService(ScopedService):
         if user is None:
             return None
         token, secret = self._new_token(name, "single sign-on", self._clock.now() + lifetime_s)
-        self._store.add_token(token, _hash_secret(secret), token.created_at - EXPIRED_S)
-        return self._principal((token, user))
+        self._store.add_token(token, _hash_secret(secret), token.created_at - KEEP_EXPIRED_S)
+        return self._authenticate((token, user))
 
-    def _principal(self, found: tuple[TokenRecord, UserRecord] | None) -> Principal | None:
+    def _authenticate(self, found: tuple[TokenRecord, UserRecord] | None) -> Principal | None:
+        """Return the principal for a token and its user, and record the token's use.
+
+        Return None if no token was found, or if it has expired.
+        """
         now = self._clock.now()
-        if found is None or found[0].expires_at <= now:
+        if found is None:
             return None
         token, user = found
-        if now - (token.last_used_at or 0.0) > USE_S:
+        if token.expires_at <= now:
+            return None
+        if now - (token.last_used_at or 0.0) > LAST_USE_PRECISION_S:
             with suppress(Unavailable):  # reading must work while the database accepts no writes
                 self._store.note_use(token.id, now)
         return Principal(user.name, user.name, user.role, frozenset(user.projects), token=token)
@@ -105,13 +111,14 @@ class UserService(ScopedService):
 
         Raises ForbiddenError, NotFoundError ``user_not_found``.
         """
-        known = self._user(name)
+        old_user = self._require_user(name)
         user = replace(
-            known,
-            role=role or known.role,
-            projects=tuple(sorted(set(projects))) if projects else known.projects,
+            old_user,
+            role=role or old_user.role,
+            projects=tuple(sorted(set(projects))) if projects else old_user.projects,
         )
-        self._audit(user, ended=self._store.save_user(user, self.principal.token_id))
+        ended_credentials = self._store.save_user(user, self.principal.token_id)
+        self._audit(user, ended=ended_credentials)
         return user
 
     def remove(self, name: str) -> None:
@@ -119,24 +126,22 @@ class UserService(ScopedService):
 
         Their jobs go on. Raises NotFoundError.
         """
-        ended = self._store.remove_user(self._user(name).name)
+        ended = self._store.remove_user(self._require_user(name).name)
         self.principal.audit(detail=f"ended {', '.join(ended) or 'no token'}")
 
-    def _user(self, name: str) -> UserRecord:
+    def _require_user(self, name: str) -> UserRecord:
+        """Return the user with this name. Raises NotFoundError ``user_not_found``."""
         user = self._store.user(name)
-        if user is None:
-            own = (
-                "the first admin has only the server's own token; add a user"
-                if name == FIRST_ADMIN
-                else ""
-            )
-            raise NotFoundError(
-                "user_not_found",
-                own or f"there is no user {name!r}; `keepstep user list` lists them",
-            )
-        return user
+        if user is not None:
+            return user
+        if name == FIRST_ADMIN:
+            text = "the first admin has only the server's own token; add a user"
+        else:
+            text = f"there is no user {name!r}; `keepstep user list` lists them"
+        raise NotFoundError("user_not_found", text)
 
     def _audit(self, user: UserRecord, ended: Sequence[str] = ()) -> None:
+        """Note a user's role and projects for the audit log, and what the change has ``ended``."""
         detail = f"role {user.role}, projects {', '.join(user.projects)}"
         self.principal.audit(
             target=user.name, detail=f"{detail}; ended {', '.join(ended)}" if ended else detail
@@ -156,28 +161,25 @@ class UserService(ScopedService):
         """
         user = user or self.principal.user
         now = self._clock.now()
-        own = self.principal.token
+        asking_token = self.principal.token
         if user != self.principal.user and not self._is_admin:
             raise ForbiddenError("only an admin may create a token for another user")
-        if (
-            sum(token.expires_at > now for token in self._store.tokens(self._user(user).name))
-            >= MOST_TOKENS
-        ):
+        existing_tokens = self._store.tokens(self._require_user(user).name)
+        valid_tokens = [token for token in existing_tokens if token.expires_at > now]
+        if len(valid_tokens) >= MOST_TOKENS:
             raise RefusedError(
                 "too_many_tokens",
                 f"user {user} has {MOST_TOKENS} tokens, which is the limit; revoke one first",
             )
-        expires_at = (
-            now + days * DAY
-            if self._is_admin or own is None
-            else min(now + days * DAY, own.expires_at)
-        )
+        expires_at = now + days * DAY
+        if not self._is_admin and asking_token is not None:
+            expires_at = min(expires_at, asking_token.expires_at)
         token, secret = self._new_token(user, name, expires_at)
         self.principal.audit(target=token.id, detail=f"token {name!r} of user {user}")
         self._store.add_token(
             token,
             _hash_secret(secret),
-            now - EXPIRED_S,
+            now - KEEP_EXPIRED_S,
             Permission.ADMINISTER if self._is_admin else Permission.VIEW,
         )
         return token, secret
@@ -188,7 +190,9 @@ class UserService(ScopedService):
         Raises NotFoundError ``token_not_found``.
         """
         found = self._store.find_token("id", token_id)
-        if found is None or not (self._is_admin or found[0].user == self.principal.user):
+        token, _ = found or (None, None)
+        # Another user's token looks like an unknown one, except to an admin.
+        if token is None or not (self._is_admin or token.user == self.principal.user):
             raise NotFoundError(
                 "token_not_found",
                 f"there is no token with the id {token_id!r}; `keepstep token list` lists them",
@@ -201,6 +205,7 @@ class UserService(ScopedService):
         return self.principal.may(Permission.ADMINISTER)
 
     def _new_token(self, user: str, name: str, expires_at: float) -> tuple[TokenRecord, str]:
+        """Return a token that is not stored yet, and its secret."""
         token = TokenRecord(
             secrets.token_hex(6),
             user,
@@ -213,5 +218,5 @@ class UserService(ScopedService):
 
 
 def _hash_secret(secret: str) -> str:
-    """A fast hash is enough, because the secret is 256 random bits."""
+    """Return the hash under which a token is stored. For 256 random bits, a fast one is enough."""
     return hashlib.sha256(secret.encode()).hexdigest()

@@ -23,54 +23,48 @@ from workers.storage.folders import local_path
 # Other protocols of fsspec can wrap a local path. Its drivers skip a second scheme, so that would
 # hide the bucket from our checks.
 PLAIN_URL = re.compile(r"(s3a?|gc?s|az|abfss?|hf)://(?!.*://)[^?#]*")
+_SCHEME_ALIASES = {"s3a": "s3", "gcs": "gs", "az": "abfs", "abfss": "abfs"}
 
 
 def admit_job(
     spec: JobSpec, projects: Mapping[str, Project], queries: JobQueries, closed: Sequence[str]
 ) -> JobSpec:
-    """Return the spec with its project.
+    """Choose a new job's project, check its quota and paths, and return the spec with it.
 
     ``closed``: the server's own folders, its storage first. Raises InvalidSpecError,
     ForbiddenError.
     """
-    project = _project(spec.project, projects, queries.principal)
-    problems = [*_beyond_quota(spec, project)]
+    project = _choose_project(spec.project, projects, queries.principal)
+    problems = list(_find_quota_problems(spec, project))
     if not queries.principal.may(Permission.ADMINISTER):
-        foreign = [
+        foreign_paths = [
             path for other in projects.values() if other is not project for path in other.paths
         ]
-        for field, url in _places(spec):
-            problem = _out_of_bounds(url, project, closed, foreign, queries)
+        for field, url in _list_places(spec):
+            problem = _explain_forbidden_place(url, project, closed, foreign_paths, queries)
+            if not problem and field == "checkpoint.storage":
+                problem = _explain_forbidden_storage(url, project, queries)
             if problem:
                 problems.append(FieldError(field, problem))
-            elif field == "checkpoint.storage" and not _in_paths(url, project):
-                remedy = (
-                    f"leave it out, or ask an admin to run `keepstep project set {project.name} "
-                    f"--path {url}`"
-                )
-                problems.append(
-                    FieldError(field, f"only an admin chooses where jobs are stored; {remedy}")
-                )
-            elif field == "checkpoint.storage" and _names_foreign_job(url, project, queries):
-                problems.append(
-                    FieldError(
-                        field,
-                        f"{url} contains a job id that is not of project {project.name}; "
-                        "choose another path",
-                    )
-                )
     if problems:
         raise InvalidSpecError(*problems)
     return spec.model_copy(update={"project": project.name})
 
 
-def _project(wanted: str | None, projects: Mapping[str, Project], principal: Principal) -> Project:
-    own = sorted(principal.projects - {ALL_PROJECTS})
-    name = wanted or (own[0] if len(own) == 1 else DEFAULT_PROJECT)
+def _choose_project(
+    wanted: str | None, projects: Mapping[str, Project], principal: Principal
+) -> Project:
+    """Return the ``wanted`` project, else the user's only one, else the default project.
+
+    Raises InvalidSpecError, or ForbiddenError if the user may not run jobs in it.
+    """
+    own_projects = sorted(principal.projects - {ALL_PROJECTS})
+    name = wanted or (own_projects[0] if len(own_projects) == 1 else DEFAULT_PROJECT)
     if wanted is None and not principal.may(Permission.RUN, name):
         raise InvalidSpecError(
             FieldError(
-                "project", f"is required, because you are in several projects: {', '.join(own)}"
+                "project",
+                f"is required, because you are in several projects: {', '.join(own_projects)}",
             )
         )
     principal.audit(project=name)
@@ -84,11 +78,12 @@ def _project(wanted: str | None, projects: Mapping[str, Project], principal: Pri
     return projects[name]
 
 
-def _beyond_quota(spec: JobSpec, project: Project) -> Iterator[FieldError]:
+def _find_quota_problems(spec: JobSpec, project: Project) -> Iterator[FieldError]:
+    """Yield an error if the job needs more GPUs than its project could ever give it."""
     resources = spec.resources
-    gpus = resources.gpus_per_node * (
-        resources.nodes if spec.start_from else resources.min_nodes or resources.nodes
-    )
+    # An elastic job can start with fewer nodes, unless it starts from a checkpoint.
+    fewest_nodes = resources.nodes if spec.start_from else resources.min_nodes or resources.nodes
+    gpus = resources.gpus_per_node * fewest_nodes
     needs = f"the job needs {format_quantity(gpus, 'GPU')}"
     if project.limit is not None and gpus > project.limit:
         yield FieldError(
@@ -113,9 +108,10 @@ def _beyond_quota(spec: JobSpec, project: Project) -> Iterator[FieldError]:
 
 
 def _largest_quota(project: Project, types: Sequence[str]) -> int:
-    """Return the largest quota that the job may count against.
+    """Return the largest quota that a job with these GPU ``types`` may count against.
 
-    The nodes' real names decide later.
+    Quotas and jobs may both name a type only in part, so a match in either direction counts. The
+    nodes' real names decide later.
     """
 
     def may_apply(name: str) -> bool:
@@ -130,62 +126,52 @@ def _largest_quota(project: Project, types: Sequence[str]) -> int:
     return max((gpus for name, gpus in project.quota.items() if may_apply(name)), default=0)
 
 
-def _places(spec: JobSpec) -> Iterator[tuple[str, str]]:
-    """Yield the paths and URLs that the server or an agent opens for the job, each with
-    its field.
-    """
-    yield from (
-        (f"inputs.{name}", url)
-        for name, url in spec.inputs.items()
-        if isinstance(url, str) and not url.startswith(SCHEME)
-    )
-    if (
-        spec.start_from is not None
-        and spec.start_from.path is not None
-        and not spec.start_from.in_working_dir
-    ):
-        yield "start_from.path", spec.start_from.path
+def _list_places(spec: JobSpec) -> Iterator[tuple[str, str]]:
+    """Yield the field and the value of each path or URL that KeepStep opens for the job."""
+    for name, url in spec.inputs.items():
+        if isinstance(url, str) and not url.startswith(SCHEME):  # neither an output nor an upload
+            yield f"inputs.{name}", url
+    start_from = spec.start_from
+    if start_from is not None and start_from.path is not None and not start_from.in_working_dir:
+        yield "start_from.path", start_from.path
     if spec.checkpoint.storage is not None:
         yield "checkpoint.storage", spec.checkpoint.storage
 
 
-def _out_of_bounds(
-    url: str, project: Project, closed: Sequence[str], foreign: Sequence[str], queries: JobQueries
+def _explain_forbidden_place(
+    url: str,
+    project: Project,
+    server_folders: Sequence[str],
+    foreign_paths: Sequence[str],
+    queries: JobQueries,
 ) -> str | None:
-    if (
-        ".." in re.split(r"[/\\]", unquote(url))
-        or "::" in url
-        or (local_path(url) is None and not PLAIN_URL.fullmatch(url))
-    ):
+    """Return why a user who is not an admin may not name a path or URL, or None if they may.
+
+    ``server_folders`` start with the server's storage. ``foreign_paths`` belong to other projects.
+    """
+    if not _is_plain_url(url):
         return (
             "must be a plain path or a URL of a bucket, without `..` or `?`; "
             "only an admin may name other places"
         )
     place = _canonicalize_url(url)
-    owners = [part for part in place.split("/") if JOB_ID.fullmatch(part)]
-    if owners:
-        job = queries.job(owners[0]) if len(owners) == 1 else None
-        is_own = (
-            job
-            and job.project == project.name
-            and _is_within(
-                place,
-                _canonicalize_url(storage_url(job.id, job.spec, build_storage_layout(closed[0]))),
-            )
-        )
+    job_ids = [part for part in place.split("/") if JOB_ID.fullmatch(part)]
+    if job_ids:
+        job = queries.job(job_ids[0]) if len(job_ids) == 1 else None
+        if job and job.project == project.name:
+            job_folder = storage_url(job.id, job.spec, build_storage_layout(server_folders[0]))
+            if _is_within(place, _canonicalize_url(job_folder)):
+                return None
         return (
-            None
-            if is_own
-            else (
-                f"{url} is not in the folder of a job of project {project.name}; "
-                "`keepstep ls` lists them"
-            )
+            f"{url} is not in the folder of a job of project {project.name}; "
+            "`keepstep ls` lists them"
         )
-    if any(_overlaps(place, _canonicalize_url(other)) for other in closed):
+    if any(_overlaps(place, _canonicalize_url(folder)) for folder in server_folders):
         return f"{url} contains or is part of KeepStep's own files; choose another place"
-    if _in_paths(url, project):
+    if _is_in_project_paths(url, project):
         return None
-    if project.paths or any(_overlaps(place, _canonicalize_url(other)) for other in foreign):
+    # A project without paths may use any place that no other project has.
+    if project.paths or any(_overlaps(place, _canonicalize_url(path)) for path in foreign_paths):
         return (
             f"{url} is not among the paths of project {project.name}; "
             "an admin can add it with `keepstep project set --path`"
@@ -193,15 +179,39 @@ def _out_of_bounds(
     return None
 
 
+def _is_plain_url(url: str) -> bool:
+    """Return whether a path or URL shows where it leads, so that our checks can judge it."""
+    has_parent_step = ".." in re.split(r"[/\\]", unquote(url))
+    chains_protocols = "::" in url  # fsspec's syntax
+    if has_parent_step or chains_protocols:
+        return False
+    return local_path(url) is not None or PLAIN_URL.fullmatch(url) is not None
+
+
+def _explain_forbidden_storage(url: str, project: Project, queries: JobQueries) -> str | None:
+    """Return why a user who is not an admin may not store a job at ``url``, or None if they may."""
+    if not _is_in_project_paths(url, project):
+        remedy = (
+            f"leave it out, or ask an admin to run `keepstep project set {project.name} "
+            f"--path {url}`"
+        )
+        return f"only an admin chooses where jobs are stored; {remedy}"
+    if _names_foreign_job(url, project, queries):
+        return f"{url} contains a job id that is not of project {project.name}; choose another path"
+    return None
+
+
 def _names_foreign_job(url: str, project: Project, queries: JobQueries) -> bool:
-    """Check the path as written: the server takes the rights of the first job in it, and a link can
-    become a folder later.
+    """Return whether a path contains the id of a job that is not of this project.
+
+    This checks the path as written, with its links unresolved. The server opens a path with the
+    rights of the first job in it, and a link can become a folder later.
     """
     jobs = (queries.job(name) for name in url.split("/") if JOB_ID.fullmatch(name))
     return any(job is None or job.project != project.name for job in jobs)
 
 
-def _in_paths(url: str, project: Project) -> bool:
+def _is_in_project_paths(url: str, project: Project) -> bool:
     return any(
         _is_within(_canonicalize_url(url), _canonicalize_url(path)) for path in project.paths
     )
@@ -216,8 +226,10 @@ def _canonicalize_url(url: str) -> str:
 
 
 def normalize_bucket_url(url: str) -> str:
-    scheme, _, rest = url.partition("://")
-    return f"{ {'s3a': 's3', 'gcs': 'gs', 'az': 'abfs', 'abfss': 'abfs'}.get(scheme, scheme) }://{posixpath.normpath(rest.lstrip('/'))}"
+    """Return one spelling for all URLs of the same place in a bucket."""
+    scheme, _, path = url.partition("://")
+    scheme = _SCHEME_ALIASES.get(scheme, scheme)
+    return f"{scheme}://{posixpath.normpath(path.lstrip('/'))}"
 
 
 def _is_within(place: str, folder: str) -> bool:

@@ -1,6 +1,4 @@
-"""Brings the database from a backup up to date with storage, which knows what the jobs
-did since.
-"""
+"""Updates a database that was restored from a backup with what storage knows about its jobs."""
 
 from __future__ import annotations
 
@@ -22,7 +20,7 @@ from workers.storage.folders import open_folder
 from workers.storage.outcome import read_outcome
 from workers.storage.owner import read_owner
 
-PAGE = 500
+JOBS_PER_PAGE = 500
 NO_FOLDER = (
     "`keepstep db restore` suspended the job, because its folder is gone. "
     "Was it deleted after the backup?"
@@ -49,67 +47,70 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
 
     No server may use ``store``. Raises the errors of storage.
     """
-    places, found = build_storage_layout(storage), BackupReconciliation()
+    layout = build_storage_layout(storage)
+    result = BackupReconciliation()
     inventory = InventoryUpdater(
-        store, StoredCheckpoints(), lambda job: storage_url(job.id, job.spec, places)
+        store, StoredCheckpoints(), lambda job: storage_url(job.id, job.spec, layout)
     )
-    unknown = set(open_folder(places.jobs).folders())
-    attempts = store.open_jobs()[1]
-    for job in _all_jobs(store):
-        unknown.discard(job.id)
-        url = storage_url(job.id, job.spec, places)
+    unknown_ids = set(open_folder(layout.jobs).folders())
+    _, attempts = store.open_jobs()
+    for job in _list_all_jobs(store):
+        unknown_ids.discard(job.id)
+        url = storage_url(job.id, job.spec, layout)
         is_missing = job.started_at is not None and not open_folder(url).exists()
         if not job.state.final:
             job = _account_for_attempts(store, job, attempts.get(job.id), url, fence)
-            # It must not train again from zero by itself.
+            # A job that has lost its folder must not silently train from zero again.
             if is_missing and job.desired is DesiredJobState.RUN:
                 store.save_intent(
                     replace(job, desired=DesiredJobState.SUSPEND),
                     JobEvent(job.id, time.time(), Reason.SUSPEND_REQUESTED, NO_FOLDER),
                 )
             elif job.desired is DesiredJobState.RUN and read_outcome(url, job.id) is None:
-                found.continuing.append(job.id)
+                result.continuing.append(job.id)
         if is_missing:
-            found.missing.append(job.id)
+            result.missing.append(job.id)
             continue
         try:
             inventory.refresh(job)
             for checkpoint in store.checkpoint_urls(job.id):
-                store.save_pin(
-                    job.id,
-                    checkpoint,
-                    None if open_folder(checkpoint).size(PINNED) is None else time.time(),
-                )
+                is_pinned = open_folder(checkpoint).size(PINNED) is not None
+                store.save_pin(job.id, checkpoint, time.time() if is_pinned else None)
         except (Unavailable, OSError) as error:
             # A job can cause this, and must not prevent the restore of all others.
-            found.unreadable[job.id] = str(error)
-    return replace(found, unknown=sorted(unknown))
+            result.unreadable[job.id] = str(error)
+    return replace(result, unknown=sorted(unknown_ids))
 
 
-def _all_jobs(store: SqlStore, member_of: str = "") -> list[Job]:
-    """Return members in place of their sets, which have no folders."""
-    jobs, after = store.jobs(None, {}, PAGE, None, member_of=member_of)
+def _list_all_jobs(store: SqlStore, member_of: str = "") -> list[Job]:
+    """Return all jobs, with the members of each set in its place, because sets have no folders."""
+    jobs, after = store.jobs(None, {}, JOBS_PER_PAGE, None, member_of=member_of)
     while after is not None:
-        more, after = store.jobs(None, {}, PAGE, after, member_of=member_of)
+        more, after = store.jobs(None, {}, JOBS_PER_PAGE, after, member_of=member_of)
         jobs += more
-    return [each for job in jobs for each in (_all_jobs(store, job.id) if job.set_state else [job])]
+    flattened = []
+    for job in jobs:
+        if job.set_state:
+            flattened += _list_all_jobs(store, member_of=job.id)
+        else:
+            flattened.append(job)
+    return flattened
 
 
 def _account_for_attempts(
     store: SqlStore, job: Job, attempt: Attempt | None, url: str, fence: int
 ) -> Job:
-    """Skip the attempts since the backup.
+    """Advance a job past the attempts that ran after the backup, and return it.
 
-    If there were none, let the last one end as for `keepstep down`, which costs no budget.
+    The owner record in its folder at ``url`` names the newest attempt. If there were none, let the
+    last one end as for `keepstep down`, which costs no budget.
     """
     owner = read_owner(url)
-    while (
-        owner
-        and owner.job_id == job.id
-        and (step := catch_up_job(job, attempt, owner.attempt, owner.generation, time.time()))
-    ):
-        job = store.save_step(step, fence)
-        attempt = step.attempt
-    if attempt is not None and (step := begin_takedown(job, attempt, time.time())) is not None:
-        job = store.save_step(step, fence)
-    return job
+    if owner and owner.job_id == job.id:
+        while step := catch_up_job(job, attempt, owner.attempt, owner.generation, time.time()):
+            job = store.save_step(step, fence)
+            attempt = step.attempt
+    if attempt is None:
+        return job
+    takedown = begin_takedown(job, attempt, time.time())
+    return job if takedown is None else store.save_step(takedown, fence)

@@ -33,16 +33,18 @@ class InventoryUpdater:
 
         Raises Unavailable if storage does not respond.
         """
-        listed = self._store.checkpoint_urls(job.id)
-        found = self._stored.listed(self._folder_of(job), expected=bool(listed))
-        own = {
+        in_database = self._store.checkpoint_urls(job.id)
+        in_storage = self._stored.listed(self._folder_of(job), expected=bool(in_database))
+        own_records = {
             url: record
-            for url, record in found.items()
+            for url, record in in_storage.items()
             if record is not None and record.job_id == job.id
         }
-        # A rollback marks it later.
-        new = [record for url, record in own.items() if url not in listed or record.ruined]
-        gone = listed - found.keys()
+        # A rollback may mark a checkpoint as ruined after it was listed, so save those again.
+        new = [
+            record for url, record in own_records.items() if url not in in_database or record.ruined
+        ]
+        gone = in_database - in_storage.keys()
         if new or gone:
             self._store.relist(job.id, sorted(new, key=lambda record: record.committed_at), gone)
 

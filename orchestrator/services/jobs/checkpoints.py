@@ -53,7 +53,7 @@ class CheckpointService(ScopedService):
         checkpoints, _ = self._queries.checkpoints(job.results_id, NEWEST, None)
         newest_by_step: dict[int, TrackedCheckpoint] = {}
         for checkpoint in checkpoints:
-            # The one that the step's number means.
+            # They come newest first, and a step's number always means its newest checkpoint.
             newest_by_step.setdefault(checkpoint.step, checkpoint)
         newest = find_newest_valid(job, list(newest_by_step.values()))
         if newest is None:
@@ -76,20 +76,25 @@ class CheckpointService(ScopedService):
 
     def verify_checkpoint(self, ref: str, step: int) -> TrackedCheckpoint:
         """Read every byte of a checkpoint and save the result. Raises NotFoundError."""
-        known = self.checkpoint(ref, step)
-        problem = self._stored.verify(known.url)
+        checkpoint = self.checkpoint(ref, step)
+        problem = self._stored.verify(checkpoint.url)
         if problem is not None:  # retention may have removed it meanwhile
-            self._inventory.refresh(self._jobs.job(known.job_id))
-            if self.checkpoint(known.job_id, step).url != known.url:  # replaced by a newer one
-                return self.verify_checkpoint(known.job_id, step)
-        self._store.save_check(known.job_id, CheckpointCheck(known.url, self._clock.now(), problem))
-        if problem is not None and known.problem is None:
-            text = f"the checkpoint of step {step} ({known.url}) is damaged: {problem}"
+            self._inventory.refresh(self._jobs.job(checkpoint.job_id))
+            was_replaced = self.checkpoint(checkpoint.job_id, step).url != checkpoint.url
+            if was_replaced:  # by a newer one of the same step
+                return self.verify_checkpoint(checkpoint.job_id, step)
+        self._store.save_check(
+            checkpoint.job_id, CheckpointCheck(checkpoint.url, self._clock.now(), problem)
+        )
+        if problem is not None and checkpoint.problem is None:
+            text = f"the checkpoint of step {step} ({checkpoint.url}) is damaged: {problem}"
             self._jobs.note(
-                self._jobs.job(known.job_id),
-                JobEvent(known.job_id, self._clock.now(), str(EventReason.STATE_UNUSABLE), text),
+                self._jobs.job(checkpoint.job_id),
+                JobEvent(
+                    checkpoint.job_id, self._clock.now(), str(EventReason.STATE_UNUSABLE), text
+                ),
             )
-        return self.checkpoint(known.job_id, step)
+        return self.checkpoint(checkpoint.job_id, step)
 
     def pin_checkpoint(self, ref: str, step: int, pinned: bool) -> TrackedCheckpoint:
         """Pin a checkpoint, so that retention keeps it, or unpin it.
@@ -97,41 +102,42 @@ class CheckpointService(ScopedService):
         Raises NotFoundError, RefusedError ``checkpoint_damaged``, ``checkpoint_in_use``,
         ``input_in_use``.
         """
-        known = self.checkpoint(ref, step)
-        if pinned and not _ask_storage(known, self._stored.pin):
+        checkpoint = self.checkpoint(ref, step)
+        if pinned and not _ask_storage(checkpoint, self._stored.pin):
             raise NotFoundError(
                 "checkpoint_not_found",
                 f"the checkpoint of step {step} is no longer in storage; retention has removed it",
             )
         if not pinned:
-            self._references.begin_unpin(known)
-            _ask_storage(known, self._stored.unpin)
-        if pinned != (known.pinned_at is not None):
+            self._references.begin_unpin(checkpoint)
+            _ask_storage(checkpoint, self._stored.unpin)
+        was_pinned = checkpoint.pinned_at is not None
+        if pinned != was_pinned:
             now = self._clock.now()
-            if not self._store.save_pin(known.job_id, known.url, now if pinned else None):
+            if not self._store.save_pin(checkpoint.job_id, checkpoint.url, now if pinned else None):
                 raise NotFoundError(
                     "checkpoint_not_found",
-                    f"job {known.job_id} is being deleted, with its checkpoints",
+                    f"job {checkpoint.job_id} is being deleted, with its checkpoints",
                 )
             text = "is pinned, so KeepStep will not remove it" if pinned else "is no longer pinned"
             self._jobs.note(
-                self._jobs.job(known.job_id),
+                self._jobs.job(checkpoint.job_id),
                 JobEvent(
-                    known.job_id,
+                    checkpoint.job_id,
                     now,
                     str(EventReason.PIN_CHANGED),
                     f"the checkpoint of step {step} {text}",
                 ),
             )
-        return self.checkpoint(known.job_id, step)
+        return self.checkpoint(checkpoint.job_id, step)
 
     def checkpoint_archive(self, ref: str, step: int) -> tuple[TrackedCheckpoint, ArchiveStream]:
         """Return a checkpoint and its files as a tar.
 
         Raises NotFoundError, RefusedError ``checkpoint_damaged``.
         """
-        known = self.checkpoint(ref, step)
-        return known, _ask_storage(known, self._stored.archive)
+        checkpoint = self.checkpoint(ref, step)
+        return checkpoint, _ask_storage(checkpoint, self._stored.archive)
 
 
 def _ask_storage(checkpoint: TrackedCheckpoint, ask: Callable[[str], T]) -> T:

@@ -73,12 +73,24 @@ class DeletionService(ScopedService):
             )
             raise RefusedError("job_not_removed", text)
         self._references.begin_job_deletion(job.id, self._clock.now())
-        while job.set_state and (
-            members := self._queries.jobs(None, {}, 100, None, member_of=job.id)[0]
-        ):
+        if job.set_state:
+            self._delete_members(job, why)
+        self.principal.audit(target=job.id)
+        self._remove_folder(job)
+        self._store.delete_job(job.id)
+        self._record_deletion(job, why)
+
+    def _delete_members(self, job: Job, why: str) -> None:
+        """Delete all members of a sweep or study, one page at a time."""
+        while True:
+            members, _ = self._queries.jobs(None, {}, limit=100, after=None, member_of=job.id)
+            if not members:
+                return
             for member in members:
                 self.delete(member.id, why)
-        self.principal.audit(target=job.id)
+
+    def _remove_folder(self, job: Job) -> None:
+        """Remove a job's folder. If storage fails, tell the user in an event and raise."""
         try:
             self._stored.remove_folder(self._folder_of(job))
         except Unavailable as error:
@@ -88,9 +100,11 @@ class DeletionService(ScopedService):
                     job, JobEvent(job.id, self._clock.now(), str(Reason.NOT_REMOVED), text)
                 )
             raise Unavailable(f"job {job.id} is not deleted yet: {text}") from error
-        self._store.delete_job(job.id)
+
+    def _record_deletion(self, job: Job, why: str) -> None:
+        """Write a finished deletion to the audit log and the server's log."""
         self.principal.audit(detail=f"its name was {job.name!r}")
-        if self.principal == SERVER:
+        if self.principal == SERVER:  # no request is under way that would write the record
             self._store.audit.add(
                 AuditRecord(
                     self._clock.now(),

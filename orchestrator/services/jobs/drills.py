@@ -64,7 +64,9 @@ class DrillService(ScopedService):
         if fault == "corrupt_checkpoint":
             self._protect_newest_checkpoint(job)
         try:
-            done: str = validate_response(str, self._groups.drill(job.id, job.attempt, fault, rank))
+            description: str = validate_response(
+                str, self._groups.drill(job.id, job.attempt, fault, rank)
+            )
         except ValueError as error:
             raise RefusedError("drill_not_possible", str(error)) from error
         source = attempt_source(job.attempt)
@@ -74,15 +76,16 @@ class DrillService(ScopedService):
                 job.id,
                 self._clock.now(),
                 str(EventReason.DRILL_INJECTED),
-                done,
+                description,
                 source,
                 attempt=job.attempt,
                 rank=rank,
             ),
         )
-        self.principal.audit(detail=f"drill {fault} on rank {rank}")  # instead of the job's answer
+        # The audit log gets our own words instead of the text that the job answered with.
+        self.principal.audit(detail=f"drill {fault} on rank {rank}")
         self._wake.set()
-        return done
+        return description
 
     def _protect_newest_checkpoint(self, job: Job) -> None:
         """Raise RefusedError if a drill would damage a needed or pinned checkpoint.

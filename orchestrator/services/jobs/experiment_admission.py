@@ -23,35 +23,35 @@ from orchestrator.core.spec.value_types import MAX_TEXT_BYTES, SUBMITTED
 from orchestrator.core.submission.references import explain_unknown_job
 from orchestrator.services.jobs.known_nodes import KnownNodes
 
-NOT_IN_OTHERS = ("sweep", "study", "trial", "after", "start_from")
-CODE = ("command", "env", "bundle", "inputs", "runtime")
+FORBIDDEN_IN_COMPARED_SPECS = ("sweep", "study", "trial", "after", "start_from")
+CODE_FIELDS = ("command", "env", "bundle", "inputs", "runtime")
 # Of the specs of a sweep's active members, which the control loop holds in memory.
 MAX_MEMBERS_BYTES = 16 * 1024**2
 
 
 def with_parents(spec: JobSpec, queries: JobQueries) -> JobSpec:
-    """Return the spec with ids in ``after``.
+    """Return the spec with the jobs in ``after`` named by their ids.
 
     Only existing jobs have ids, which rules out cycles. Raises InvalidSpecError.
     """
     after = []
-    for number, each in enumerate(spec.after):
-        parent = queries.job(each.job, spec.project)
+    for number, dependency in enumerate(spec.after):
+        parent = queries.job(dependency.job, spec.project)
         if parent is None:
             raise InvalidSpecError(
-                FieldError(f"after.{number}.job", explain_unknown_job(each.job, spec.project))
+                FieldError(f"after.{number}.job", explain_unknown_job(dependency.job, spec.project))
             )
         if (
             not parent.state.final
             and spec.start_from
-            and spec.start_from.job in (each.job, parent.id, parent.name)
+            and spec.start_from.job in (dependency.job, parent.id, parent.name)
         ):
             text = (
                 f"is chosen at submit, but {parent.id} has not ended. "
                 "Let it store an output, and name that in `inputs`"
             )
             raise InvalidSpecError(FieldError("start_from", text))
-        after.append(each.model_copy(update={"job": parent.id}))
+        after.append(dependency.model_copy(update={"job": parent.id}))
     return spec.model_copy(update={"after": tuple(after)})
 
 
@@ -60,31 +60,32 @@ def with_members_checked(
 ) -> JobSpec:
     """Refuse a set whose members would be refused, or whose trials no node can run.
 
-    Raises InvalidSpecError.
+    ``admitted`` checks and completes the spec of one job. Return the set's spec, with the compared
+    jobs of a study completed. Raises InvalidSpecError.
     """
     if spec.sweep:
-        _check_members(split_secret_values(spec)[0], spec.sweep)
+        without_secrets, _ = split_secret_values(spec)
+        _check_members(without_secrets, spec.sweep)
     study = spec.study
     if study is None:
         return spec
-    others = tuple(
+    compared_specs = tuple(
         dump_spec(_admit_compared_spec(other, spec, f"study.others.{number}.", admitted))
         for number, other in enumerate(study.others)
     )
-    study = study.model_copy(update={"others": others})
+    study = study.model_copy(update={"others": compared_specs})
     spec = spec.model_copy(update={"study": study})
     if study.kind == "compare":
         require_length(spec, study)
-    for trial in (
-        {
-            each.resources.nodes: each
-            for each in plan_study_trials(split_secret_values(spec)[0]).values()
-        }.values()
-        if not others
-        else ()
-    ):
+    if compared_specs:  # its trials were admitted above
+        return spec
+    without_secrets, _ = split_secret_values(spec)
+    trials = plan_study_trials(without_secrets).values()
+    one_trial_per_size = {trial.resources.nodes: trial for trial in trials}
+    for trial in one_trial_per_size.values():
         admitted(trial.model_copy(update={"after": spec.after}))
-        if study.nodes and (unfit := nodes.never_fit(trial.resources)) is not None:
+        unfit = nodes.never_fit(trial.resources) if study.nodes else None
+        if unfit is not None:
             raise InvalidSpecError(
                 FieldError("study.nodes", f"a trial {unfit.message}; leave that size out")
             )
@@ -92,22 +93,25 @@ def with_members_checked(
 
 
 def _check_members(spec: JobSpec, sweep: Sweep) -> None:
-    _, longest = find_extreme_values(sweep, lambda value: len(value.encode()))
-    size = expanded_bytes(spec.command, longest)
-    if size > MAX_TEXT_BYTES:
+    """Raise InvalidSpecError if a sweep's extreme values make an invalid or too large member."""
+    _, longest_values = find_extreme_values(sweep, lambda value: len(value.encode()))
+    command_bytes = expanded_bytes(spec.command, longest_values)
+    if command_bytes > MAX_TEXT_BYTES:
         text = (
-            f"has {size} bytes with the sweep's longest values; "
+            f"has {command_bytes} bytes with the sweep's longest values; "
             f"at most {MAX_TEXT_BYTES} are possible, put long text into a file"
         )
         raise InvalidSpecError(FieldError("command", text))
-    for own in (*find_extreme_values(sweep), longest):
-        member = _validate_spec(dump_spec(with_values(spec, spec.name, own)) | {"secrets": {}}, "")
+    for values in (*find_extreme_values(sweep), longest_values):
+        member = _validate_spec(
+            dump_spec(with_values(spec, spec.name, values)) | {"secrets": {}}, ""
+        )
         member_bytes = len(member.model_dump_json().encode())
-        most = MAX_MEMBERS_BYTES // member_bytes
-        if sweep.parallel > most:
+        max_parallel = MAX_MEMBERS_BYTES // member_bytes
+        if sweep.parallel > max_parallel:
             text = (
-                f"can be at most {most}, because the spec of a member has {member_bytes} bytes; "
-                "lower it, or put long text into a file"
+                f"can be at most {max_parallel}, because the spec of a member has {member_bytes} "
+                "bytes; lower it, or put long text into a file"
             )
             raise InvalidSpecError(FieldError("sweep.max_parallel", text))
 
@@ -115,22 +119,29 @@ def _check_members(spec: JobSpec, sweep: Sweep) -> None:
 def _admit_compared_spec(
     given: Mapping[str, object], study: JobSpec, prefix: str, admitted: Callable[[JobSpec], JobSpec]
 ) -> JobSpec:
+    """Check and return the spec of one of the other jobs that a study compares.
+
+    ``prefix`` goes before the names of fields in errors. Raises InvalidSpecError.
+    """
     other = _validate_spec({**given, "project": study.project}, prefix)
-    used = [
+    forbidden_fields = [
         name
-        for name in NOT_IN_OTHERS
+        for name in FORBIDDEN_IN_COMPARED_SPECS
         if getattr(other, name) or (name == "start_from" and study.start_from)
     ]
-    if used:
+    if forbidden_fields:
         raise InvalidSpecError(
-            FieldError(prefix + used[0], "does not work in a comparison; remove it from the jobs")
+            FieldError(
+                prefix + forbidden_fields[0],
+                "does not work in a comparison; remove it from the jobs",
+            )
         )
-    both = sorted(other.env.keys() & study.secrets.keys())
-    if both:
+    duplicates = sorted(other.env.keys() & study.secrets.keys())
+    if duplicates:
         raise InvalidSpecError(
             FieldError(
                 f"{prefix}env",
-                f"{', '.join(both)[:200]}: also in secrets; remove it from one of the two",
+                f"{', '.join(duplicates)[:200]}: also in secrets; remove it from one of the two",
             )
         )
     try:
@@ -142,6 +153,7 @@ def _admit_compared_spec(
 
 
 def _validate_spec(spec: dict[str, object], prefix: str) -> JobSpec:
+    """Parse a spec like a submitted one. ``prefix`` goes before the names of fields in errors."""
     try:
         return JobSpec.model_validate_json(json.dumps(spec), context=SUBMITTED)
     except ValidationError as error:
@@ -162,51 +174,47 @@ def initialize_job(job: Job, original: Job | None) -> Job:
     state = None
     if spec.sweep or spec.study:
         state = ExperimentState(spec.sweep.size if spec.sweep else len(plan_study_trials(spec)))
-    if original and original.set_state and _same_members(spec, original):
+    if original and original.set_state and _can_keep_results(spec, original):
         state = replace(original.set_state, counts={}, ending=None)
     if state and spec.sweep:
         state = replace(state, parallel=spec.sweep.parallel)
-    # In a study, it is that of the full run.
+    # In a study, ``max_cost`` is the budget of the full run, and no limit for the study itself.
     limit = None if spec.max_cost is None or spec.study else CostLimit(spec.max_cost)
     if (
         original
         and not (original.spec.study or spec.study)
         and spec.max_cost == original.spec.max_cost
-    ):  # someone may have changed the limit since
+    ):
+        # The retry asks for no new limit. Take the current one, which someone may have changed.
         limit = original.cost_limit and CostLimit(original.cost_limit.amount)
-    return replace(
-        job,
-        chain=JobDependencies(tuple(dict.fromkeys(each.job for each in spec.after))),
-        cost_limit=limit,
-        set_state=state,
-    )
+    awaited_ids = tuple(dict.fromkeys(dependency.job for dependency in spec.after))
+    return replace(job, chain=JobDependencies(awaited_ids), cost_limit=limit, set_state=state)
 
 
-def _same_members(spec: JobSpec, original: Job) -> bool:
-    """Return whether the results so far still count.
+def _can_keep_results(spec: JobSpec, original: Job) -> bool:
+    """Return whether the retry of a sweep, with ``spec``, keeps the results of the ``original``.
 
-    Scores of other code do not, but a repaired array goes on.
+    Scores of other code do not count. But an unfinished sweep without a metric goes on with
+    repaired code.
     """
-    # A retry names the best member of a sweep whose output it reads.
-    old = original.spec
-    winners = original.chain.winners
-    inputs = {
-        name: source
-        if isinstance(source, str)
-        else source.model_copy(update={"job": winners.get(source.job, source.job)})
-        for name, source in old.inputs.items()
-    }
-    old = old.model_copy(update={"inputs": inputs})
-    if (
-        spec.sweep is None
-        or old.sweep is None
-        or (spec.checkpoint.storage, spec.project) != (old.checkpoint.storage, original.project)
-    ):
+    old = _with_winners_as_inputs(original)
+    if spec.sweep is None or old.sweep is None:
         return False
-    if any(getattr(spec, name) != getattr(old, name) for name in CODE) and (
-        spec.sweep.metric or original.state is JobState.SUCCEEDED
-    ):
+    if spec.checkpoint.storage != old.checkpoint.storage or spec.project != original.project:
         return False
-    return spec.success.steps == old.success.steps and spec.sweep == old.sweep.model_copy(
-        update={"max_parallel": spec.sweep.max_parallel}
-    )
+    has_new_code = any(getattr(spec, name) != getattr(old, name) for name in CODE_FIELDS)
+    if has_new_code and (spec.sweep.metric or original.state is JobState.SUCCEEDED):
+        return False
+    # Of the sweep's settings, only ``max_parallel`` may differ.
+    old_sweep = old.sweep.model_copy(update={"max_parallel": spec.sweep.max_parallel})
+    return spec.success.steps == old.success.steps and spec.sweep == old_sweep
+
+
+def _with_winners_as_inputs(job: Job) -> JobSpec:
+    """Return a job's spec as its retry has it: an input from a sweep names the best member."""
+    inputs = dict(job.spec.inputs)
+    for name, source in job.spec.inputs.items():
+        if not isinstance(source, str):
+            source_id = job.chain.winners.get(source.job, source.job)
+            inputs[name] = source.model_copy(update={"job": source_id})
+    return job.spec.model_copy(update={"inputs": inputs})

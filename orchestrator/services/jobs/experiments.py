@@ -21,8 +21,8 @@ from orchestrator.services.jobs.results.costs import CostService
 from orchestrator.services.jobs.results.measurements import MeasurementReader
 from workers.system.background import BoundedExecutor
 
-POINTS = 200  # of each curve
-CURVES_S = 5.0
+CURVE_POINTS = 200
+CURVES_TIMEOUT_S = 5.0
 
 
 class ReportService:
@@ -36,7 +36,7 @@ class ReportService:
     ) -> None:
         self._store = store
         self._costs = costs
-        self._measure = measurements
+        self._measurements = measurements
         self._calls = BoundedExecutor(16)
 
     def report(self, job: Job, limit: int) -> Report:
@@ -50,13 +50,17 @@ class ReportService:
                 f"job {job.id} is neither a sweep nor a study, so it has no report; "
                 f"try `keepstep usage {job.id}`",
             )
-        found = self._of_sweep(job, limit) if job.spec.sweep else self._store.sets.findings(job.id)
-        found = found or build_findings(
+        findings = (
+            self._build_sweep_findings(job, limit)
+            if job.spec.sweep
+            else self._store.sets.findings(job.id)
+        )
+        findings = findings or build_findings(
             "unknown" if job.state.final else "running", f"{job.message.rstrip('.')}."
         )
-        found.setdefault("bars", [])  # release 0.2 stored none
+        findings.setdefault("bars", [])  # release 0.2 stored none
         return Report(
-            **found,
+            **findings,
             job_id=job.id,
             name=job.name,
             kind=job.spec.study.kind if job.spec.study else job.kind,
@@ -65,65 +69,64 @@ class ReportService:
             currency=self._costs.currency,
         )
 
-    def _of_sweep(self, job: Job, limit: int) -> Findings:
+    def _build_sweep_findings(self, job: Job, limit: int) -> Findings:
+        """Rank up to ``limit`` members of a sweep, and add their costs and the best curves."""
         assert job.spec.sweep is not None
         metric = job.spec.sweep.metric
-        ranked = self._store.sets.ranked(
-            job.id, metric is not None and metric.goal == "maximize", limit
-        )
+        highest_first = metric is not None and metric.goal == "maximize"
+        ranked = self._store.sets.ranked(job.id, highest_first, limit)
         try:
             curves = (
-                self._calls.wait(self._curves, ranked[:CURVES], metric.name, limit_s=CURVES_S)
+                self._calls.wait(
+                    self._read_curves, ranked[:CURVES], metric.name, limit_s=CURVES_TIMEOUT_S
+                )
                 if metric
                 else {}
             )
             notes = []
         except Exception as error:  # storage drivers raise anything
-            curves, notes = {}, [f"The curves are missing, because storage cannot be read: {error}"]
-        costs = self._costs.sum_by_job([job.id, *(seen.member.job_id for seen in ranked)])
-        found = sweep_findings(job, ranked, curves, costs, self._costs.currency)
-        return found | {"notes": [*found["notes"], *notes]}
+            curves = {}
+            notes = [f"The curves are missing, because storage cannot be read: {error}"]
+        costs = self._costs.sum_by_job(
+            [job.id, *(observation.member.job_id for observation in ranked)]
+        )
+        findings = sweep_findings(job, ranked, curves, costs, self._costs.currency)
+        return findings | {"notes": [*findings["notes"], *notes]}
 
-    def _curves(self, best: Sequence[MemberObservation], metric: str) -> dict[str, TrialCurve]:
+    def _read_curves(self, best: Sequence[MemberObservation], metric: str) -> dict[str, TrialCurve]:
         return {
-            member.name: self._measure.curve(own, metric, POINTS)
-            for member, own in best
-            if own is not None
+            member.name: self._measurements.curve(member_job, metric, CURVE_POINTS)
+            for member, member_job in best
+            if member_job is not None
         }
 
 
 def describe_max_cost(spec: JobSpec, nodes: KnownNodes, costs: CostService, now: float) -> str:
-    """Return in a sentence what a study costs if every trial runs into its time limit, on the
-    dearest nodes that suit it.
+    """Return a sentence that says what a study costs at most.
+
+    It assumes that every trial runs into its time limit, on the most expensive nodes that suit it.
     """
     assert spec.study is not None
-    trials = [each.resources for each in plan_study_trials(spec).values()]
+    trials = [trial.resources for trial in plan_study_trials(spec).values()]
     hours = spec.study.minutes / 60
-    gpu_hours, node_hours = (
-        hours * sum(each.nodes * (each.gpus_per_node if gpus else 1) for each in trials)
-        for gpus in (True, False)
-    )
+    gpu_hours = hours * sum(trial.nodes * trial.gpus_per_node for trial in trials)
+    node_hours = hours * sum(trial.nodes for trial in trials)
     amount = (
         f"{format_number(gpu_hours)} GPU hours"
         if gpu_hours
         else f"{format_number(node_hours)} node hours"
     )
-    rates = [
-        [
-            costs.rate(
-                (
-                    HardwareShare(
-                        each.nodes * each.gpus_per_node, each.nodes * each.cpus_per_node, labels
-                    ),
-                ),
-                now,
-            )
-            for labels in nodes.labels(each)
-        ]
-        for each in trials
-    ]
-    if all(own and not any(rate.missing for rate in own) for own in rates):
-        hourly = sum(max(rate.hourly or 0.0 for rate in own) for own in rates)
+    rates_by_trial = []  # each trial's rate on each kind of node that suits it
+    for trial in trials:
+        gpus = trial.nodes * trial.gpus_per_node
+        cpus = trial.nodes * trial.cpus_per_node
+        shares = [HardwareShare(gpus, cpus, labels) for labels in nodes.labels(trial)]
+        rates_by_trial.append([costs.rate((share,), now) for share in shares])
+    are_all_priced = all(
+        rates and not any(rate.missing for rate in rates) for rates in rates_by_trial
+    )
+    if are_all_priced:
+        hourly = sum(max(rate.hourly or 0.0 for rate in rates) for rates in rates_by_trial)
         amount += f" or {format_money(hours * hourly, costs.currency)}"
     text = (
         f"The study runs up to {len(trials)} trials, one after the other. "

@@ -22,7 +22,7 @@ from orchestrator.services.accounts.ownership import OwnershipService
 from workers.storage.folders import find_url_problem, local_path, open_folder
 from workers.system.background import BoundedExecutor
 
-ANSWER_S = 10.0
+STORAGE_TIMEOUT_S = 10.0
 
 
 class _UnusableInputError(Exception):
@@ -52,18 +52,22 @@ class InputChecks:
         for name, source in spec.inputs.items():
             try:
                 if isinstance(source, JobOutput):
-                    inputs[name] = self._output(source, spec, queries)
+                    inputs[name] = self._resolve_output(source, spec, queries)
                 elif source.startswith(SCHEME):
-                    self._upload(source.removeprefix(SCHEME), ownership)
+                    self._check_upload(source.removeprefix(SCHEME), ownership)
                 else:
-                    self._place(source, spec)
+                    self._check_path_or_url(source, spec)
             except (_UnusableInputError, NotFoundError) as error:
                 problems.append(FieldError(f"inputs.{name}", str(error)))
         if problems:
             raise InvalidSpecError(*problems)
         return spec.model_copy(update={"inputs": inputs})
 
-    def _output(self, wanted: JobOutput, spec: JobSpec, queries: JobQueries) -> JobOutput:
+    def _resolve_output(self, wanted: JobOutput, spec: JobSpec, queries: JobQueries) -> JobOutput:
+        """Check that another job has stored an output, or will, and return it with that job's id.
+
+        For a sweep, the output is that of its best member.
+        """
         job = queries.job(wanted.job, spec.project)
         if job is None:
             raise _UnusableInputError(explain_unknown_job(wanted.job, spec.project))
@@ -90,7 +94,8 @@ class InputChecks:
         self._ask_storage(check)
         return JobOutput(job=job.id, output=wanted.output, storage=job.spec.checkpoint.storage)
 
-    def _upload(self, upload_id: str, ownership: OwnershipService) -> None:
+    def _check_upload(self, upload_id: str, ownership: OwnershipService) -> None:
+        """Refuse an upload that is incomplete, or that the user may not use."""
         if not ownership.may_use(upload_id):
             raise _UnusableInputError(
                 f"upload {upload_id} does not exist; `keepstep upload --list` shows yours"
@@ -106,15 +111,16 @@ class InputChecks:
         self._ask_storage(check)
 
     def _ask_storage(self, check: Callable[[], None]) -> None:
+        """Run a check with a time limit. Raise a failure of storage as Unavailable."""
         try:
-            self._calls.wait(check, limit_s=ANSWER_S)
+            self._calls.wait(check, limit_s=STORAGE_TIMEOUT_S)
         except (_UnusableInputError, NotFoundError):
             raise
         except Exception as error:  # storage drivers raise anything
             raise Unavailable(f"storage: {error}") from error
 
-    def _place(self, url: str, spec: JobSpec) -> None:
-        """Refuse only what is certainly missing.
+    def _check_path_or_url(self, url: str, spec: JobSpec) -> None:
+        """Refuse an input that is a malformed URL, or that is certainly missing.
 
         The nodes may have disks, routes and credentials that the server lacks.
         """
@@ -122,13 +128,13 @@ class InputChecks:
         if path is None and (problem := find_url_problem(url)) is not None:
             raise _UnusableInputError(problem)
         if path is None and any(name.startswith("AWS_") for name in (*spec.env, *spec.secrets)):
-            return
+            return  # the job brings its own settings for S3, so it may see other objects
         try:
             missing = self._calls.wait(
-                lambda: _lacks_object(url) if path is None else self._lacks_path(path),
-                limit_s=ANSWER_S,
+                lambda: _lacks_object(url) if path is None else self._is_missing_on_nodes(path),
+                limit_s=STORAGE_TIMEOUT_S,
             )
-        except Exception:
+        except Exception:  # the server cannot tell, so let the nodes try
             return
         if missing:
             remedy = (
@@ -138,13 +144,18 @@ class InputChecks:
             )
             raise _UnusableInputError(f"{url} does not exist; {remedy}")
 
-    def _lacks_path(self, path: Path) -> bool:
+    def _is_missing_on_nodes(self, path: Path) -> bool:
+        """Return whether a path is missing here, on a disk that the nodes see too."""
         storage = local_path(self._roots.jobs)
-        on_shared_disk = storage is not None and _disk(path) == _disk(storage) != _disk(Path("/"))
+        # The nodes mount the disk of the storage, but each has its own root disk.
+        on_shared_disk = storage is not None and (
+            _find_device(path) == _find_device(storage) != _find_device(Path("/"))
+        )
         return not path.exists() and (self._one_machine or on_shared_disk)
 
 
 def _require_awaited(wanted: JobOutput, job: Job, spec: JobSpec) -> JobOutput:
+    """Resolve the output of an unfinished ``job``. The new job must wait for its success."""
     if After(job=job.id) not in spec.after:
         remedy = (
             f"add `after: [{{job: {job.id}, state: succeeded}}]`, "
@@ -161,8 +172,10 @@ def _require_awaited(wanted: JobOutput, job: Job, spec: JobSpec) -> JobOutput:
     return JobOutput(job=job.id, output=wanted.output, storage=job.spec.checkpoint.storage)
 
 
-def _disk(path: Path) -> int:
-    return next(above for above in (path, *path.parents) if above.exists()).stat().st_dev
+def _find_device(path: Path) -> int:
+    """Return the device number of the file system that holds a path, or would hold it."""
+    nearest_existing = next(place for place in (path, *path.parents) if place.exists())
+    return nearest_existing.stat().st_dev
 
 
 def _lacks_object(url: str) -> bool:

@@ -15,7 +15,7 @@ from orchestrator.core.scheduling.pool import NodePool
 from orchestrator.core.spec.sections import Resources
 from orchestrator.ports import WallClock
 
-FRESH_S = 5.0  # so that a burst of submits reads the nodes once
+CACHE_S = 5.0  # so that a burst of submits reads the nodes once
 
 
 class KnownNodes:
@@ -24,7 +24,8 @@ class KnownNodes:
     def __init__(self, store: SqlStore, clock: WallClock) -> None:
         self._store = store
         self._clock = clock
-        self._read: tuple[float, NodePool] = 0.0, NodePool(())
+        # When the nodes were last read, and those nodes as if no job ran on them.
+        self._cached_pool: tuple[float, NodePool] = 0.0, NodePool(())
 
     def all(self) -> list[Node]:
         """Return the saved nodes, including those that have left."""
@@ -41,16 +42,16 @@ class KnownNodes:
         }
 
     def never_fit(self, resources: Resources) -> WaitExplanation | None:
-        """Return why the nodes cannot run a job; None if they can, or if the server has not seen
-        any yet.
+        """Return why the nodes could never run a job, even if they were idle.
 
-        Raises Unavailable.
+        Return None if they could, or if the server has not seen any yet. Raises Unavailable.
         """
-        (at, pool) = self._read
+        read_at, pool = self._cached_pool
         now = self._clock.now()
-        if abs(now - at) < FRESH_S and explain_unschedulable(resources, pool) is None:
+        # Trust the cache only if the job fits, because a suitable node may have just joined.
+        if abs(now - read_at) < CACHE_S and explain_unschedulable(resources, pool) is None:
             return None
         nodes = self.all()
         pool = idle_pool(nodes)
-        self._read = now, pool
+        self._cached_pool = now, pool
         return explain_unschedulable(resources, pool) if nodes else None

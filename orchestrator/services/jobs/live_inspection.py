@@ -26,8 +26,8 @@ from orchestrator.services.jobs.service import JobService, require_ranks
 from workers.contract.execs import ExecInput, ExecOrder, ExecOutput, Terminal
 
 _EXEC_ID = re.compile(r"([0-9]{1,9})-([0-9]{1,9})-([0-9a-f]{32})")  # attempt, node, token
-_WITH_RANKS = (JobState.STARTING, JobState.RUNNING, JobState.RECOVERING)
-RECORDED = 2000  # characters of a command in its event
+_STATES_WITH_RANKS = (JobState.STARTING, JobState.RUNNING, JobState.RECOVERING)
+MAX_EVENT_CHARS = 2000  # characters of a command in its event
 LongText = Annotated[str, ValueLimits(4 << 20)]
 
 
@@ -49,7 +49,7 @@ class LiveJobService:
 
         Raises NotFoundError, RefusedError ``job_not_running``, ``ambiguous_name``.
         """
-        job = self._running(ref)
+        job = self._require_running_job(ref)
         merged = dict[str, list[int]]()
         with _translate_refusal(lambda why: RefusedError("job_not_running", why)):
             stacks = validate_response(
@@ -67,7 +67,7 @@ class LiveJobService:
         It starts with the first ``read`` or ``write``. Raises like ``stacks``, and RefusedError
         ``rank_out_of_range``, ``exec_not_possible``.
         """
-        job = self._running(ref)
+        job = self._require_running_job(ref)
         token = secrets.token_hex(16)
         if rank >= job.spec.resources.world_size:
             raise RefusedError(
@@ -81,19 +81,24 @@ class LiveJobService:
                 job.id, job.attempt, ExecOrder(token, rank, tuple(command), terminal, by_admin)
             )
             node, masked = validate_response(tuple[int, LongText], answer)
-            # The event and the audit log show it as the user's.
+            # The job returns the command with its secrets masked. The event and the audit log
+            # attribute that text to the user, so the job must not be able to forge it.
             if not _is_masked_form(shlex.split(masked), command):
                 raise ValueError(
                     "the job answered with another command than yours, so KeepStep did not start it"
                 )
-        what = (
-            f"ran a command beside rank {rank}: {masked[:RECORDED]}"
-            if command
-            else f"opened a shell beside rank {rank}"
-        )
-        text = f"{self._service.principal.who} {what}" + (
-            f" ({len(masked) - RECORDED} more characters)" if len(masked) > RECORDED else ""
-        )
+        self._record_exec(job, rank, masked, is_shell=not command)
+        return job, f"{job.attempt}-{node}-{token}"
+
+    def _record_exec(self, job: Job, rank: int, masked_command: str, is_shell: bool) -> None:
+        """Add an event for a command or shell. The audit log gets the command in full length."""
+        who = self._service.principal.who
+        if is_shell:
+            text = f"{who} opened a shell beside rank {rank}"
+        else:
+            text = f"{who} ran a command beside rank {rank}: {masked_command[:MAX_EVENT_CHARS]}"
+        if len(masked_command) > MAX_EVENT_CHARS:
+            text += f" ({len(masked_command) - MAX_EVENT_CHARS} more characters)"
         self._service.note(
             job,
             JobEvent(
@@ -105,45 +110,46 @@ class LiveJobService:
                 rank=rank,
             ),
         )
-        self._service.principal.audit(
-            detail=f"{self._service.principal.who} ran a command beside rank {rank}: {masked}"
-            if command
-            else text
-        )
-        return job, f"{job.attempt}-{node}-{token}"
+        detail = text if is_shell else f"{who} ran a command beside rank {rank}: {masked_command}"
+        self._service.principal.audit(detail=detail)
 
     def write(self, ref: str, exec_id: str, given: ExecInput) -> int:
         """Pass on input. Return how many bytes the command has accepted since its start."""
-        accepted: int = self._call(int, ref, exec_id, "write_exec", given)
+        accepted: int = self._call_exec(int, ref, exec_id, "write_exec", given)
         return accepted
 
     def read(self, ref: str, exec_id: str, number: int) -> ExecOutput:
-        output: ExecOutput = self._call(ExecOutput, ref, exec_id, "read_exec", number)
+        output: ExecOutput = self._call_exec(ExecOutput, ref, exec_id, "read_exec", number)
         return output
 
     def end(self, ref: str, exec_id: str) -> None:
-        self._call(None, ref, exec_id, "end_exec")
+        self._call_exec(None, ref, exec_id, "end_exec")
 
-    def _call(
+    def _call_exec(
         self, answer_type: type | None, ref: str, exec_id: str, method: str, *arguments: object
     ) -> Any:
+        """Call ``method`` on the agent that runs a command, and return its validated answer.
+
+        Return None if ``answer_type`` is None.
+        """
         job = self._service.job(ref)
-        place = _EXEC_ID.fullmatch(exec_id)
-        if place is None:
+        match = _EXEC_ID.fullmatch(exec_id)
+        if match is None:
             raise NotFoundError(
                 "exec_not_found",
                 f"job {job.id} has no command with the id {exec_id!r}; "
                 "use the id that you got at its start",
             )
+        attempt, node, token = match.groups()
         with _translate_refusal(lambda why: NotFoundError("exec_not_found", why)):
             answer = self._groups.call_exec(
-                job.id, int(place[1]), int(place[2]), method, place[3], *arguments
+                job.id, int(attempt), int(node), method, token, *arguments
             )
-            return answer_type and validate_response(answer_type, answer)
+            return None if answer_type is None else validate_response(answer_type, answer)
 
-    def _running(self, ref: str) -> Job:
+    def _require_running_job(self, ref: str) -> Job:
         job = require_ranks(self._service.one(ref))
-        if job.state not in _WITH_RANKS:
+        if job.state not in _STATES_WITH_RANKS:
             raise RefusedError(
                 "job_not_running",
                 f"job {job.id} is {job.state}, so it has no running ranks; "
@@ -153,11 +159,13 @@ class LiveJobService:
 
 
 def _is_masked_form(masked: Sequence[str], command: Sequence[str]) -> bool:
-    """Return whether each masked argument consists of stars and characters of the real one, in
-    their order.
+    """Return whether ``masked`` can be ``command`` with some parts replaced by stars.
+
+    Apart from its stars, each masked argument must be a subsequence of the real one.
     """
     for shown, argument in zip_longest(masked, command, fillvalue=""):
         remaining = iter(escape_text(argument))
+        # ``in`` consumes the iterator, so the characters must come in the same order.
         if not all(character in remaining for character in shown.replace("*", "")):
             return False
     return len(masked) == len(command)
@@ -165,7 +173,7 @@ def _is_masked_form(masked: Sequence[str], command: Sequence[str]) -> bool:
 
 @contextmanager
 def _translate_refusal(refusal: Callable[[str], Exception]) -> Iterator[None]:
-    """Turn the refusal of a group into the server's."""
+    """Turn a group's refusal, a ValueError, into the error that ``refusal`` makes of its text."""
     try:
         yield
     except ValueError as error:

@@ -37,7 +37,7 @@ class JobPlanner(ScopedService):
         self._observer = observer
         self._store = store
         self._clock = clock
-        self._planning = threading.Lock()
+        self._planning_lock = threading.Lock()
 
     def plan(self, spec: JobSpec) -> JobPlacement | WaitExplanation:
         """Return where a job would run if it were submitted now, or why it would wait.
@@ -48,26 +48,22 @@ class JobPlanner(ScopedService):
         world = self._observer.world(None)
         now = self._clock.now()
         projects = self._store.projects.all()
-        # The observer reads none while no job is active.
+        # The observer reads no projects while no job is active.
         world = replace(world, rules=replace(world.rules, projects=projects))
         world = apply_cordons(with_newest_reports(world), self._store.nodes.records(), now)
-        new = initialize_job(
-            new_job(PLANNED_JOB_ID, split_secret_values(spec)[0], now, project=spec.project), None
-        )
-        if (
-            spec.after
-            and (
-                new := chains.decide_chained_job(new, self._store.sets.parents([new]), now).job
-            ).chain.awaits
-        ):
-            return WaitExplanation(Reason(new.reason), new.message)
-        held = find_hold(new, {}, projects, now)
-        if held:
+        without_secrets, _ = split_secret_values(spec)
+        job = new_job(PLANNED_JOB_ID, without_secrets, now, project=spec.project)
+        job = initialize_job(job, original=None)
+        if spec.after:
+            job = chains.decide_chained_job(job, self._store.sets.parents([job]), now).job
+            if job.chain.awaits:
+                return WaitExplanation(Reason(job.reason), job.message)
+        hold = find_hold(job, {}, projects, now)
+        if hold:
             return WaitExplanation(
-                held.reason, f"it would be suspended, because {held.why}; {held.remedy}"
+                hold.reason, f"it would be suspended, because {hold.why}; {hold.remedy}"
             )
         # This only computes, so several at once would just slow other requests.
-        with self._planning:
-            return decide_queue(
-                world, [*filter(is_waiting_for_nodes, world.jobs), new], now
-            ).answers[new.id]
+        with self._planning_lock:
+            queue = [*filter(is_waiting_for_nodes, world.jobs), job]
+            return decide_queue(world, queue, now).answers[job.id]

@@ -32,7 +32,7 @@ from workers.storage.folders import LocalFolder, RemoteFolder, open_folder, read
 
 RECORD_BYTES = 16_384
 _RECORD = TypeAdapter(Profile)
-_LATEST = 1e11  # Unix seconds that still make a date
+_MAX_TIMESTAMP = 1e11  # Unix seconds that still make a date
 
 
 class ProfileService(ScopedService):
@@ -69,12 +69,8 @@ class ProfileService(ScopedService):
                 f"not {rank}",
             )
         now = self._clock.now()
-        profile = Profile(
-            time.strftime("%Y%m%d-%H%M%S-", time.gmtime(now)) + secrets.token_hex(3),
-            rank,
-            job.generation,
-            now,
-        )
+        profile_id = time.strftime("%Y%m%d-%H%M%S-", time.gmtime(now)) + secrets.token_hex(3)
+        profile = Profile(profile_id, rank, job.generation, requested_at=now)
         try:
             self._groups.profile(job.id, job.attempt, profile)
         except ValueError as error:
@@ -93,28 +89,18 @@ class ProfileService(ScopedService):
         if not re.fullmatch(PROFILE_ID, profile_id):
             return None
         try:
-            found = _RECORD.validate_json(
+            profile = _RECORD.validate_json(
                 read_small_file(self._folder(job), f"{profile_id}.json", RECORD_BYTES)
             )
         except (FileNotFoundError, ValueError, StateError):
             return None
-        if (
-            found.id != profile_id
-            or found.file not in (None, *(profile_id + s for s in SUFFIXES))
-            or not 0 <= found.requested_at < _LATEST
-        ):
+        if not _is_plausible(profile, profile_id):
             return None
-        if not all(
-            0 <= (number or 0) < 2**53
-            for number in (found.rank, found.generation, found.steps, found.bytes)
-        ):
-            return None
-        if found.state is ProfileState.RUNNING and (
-            job.state is not JobState.RUNNING or job.generation > found.generation
-        ):
-            # Its agent may have died too.
-            return replace(found, state=ProfileState.FAILED, problem=INTERRUPTED)
-        return found
+        has_rank_ended = job.state is not JobState.RUNNING or job.generation > profile.generation
+        if profile.state is ProfileState.RUNNING and has_rank_ended:
+            # Its agent may have died too, without updating the record.
+            return replace(profile, state=ProfileState.FAILED, problem=INTERRUPTED)
+        return profile
 
     def get(self, job: Job, profile_id: str) -> Profile:
         """Return a profile. Raises NotFoundError ``profile_not_found``."""
@@ -132,25 +118,37 @@ class ProfileService(ScopedService):
 
         Raises NotFoundError, RefusedError ``profile_not_ready``.
         """
-        found = self.get(job, profile_id)
+        profile = self.get(job, profile_id)
         folder = self._folder(job)
-        if found.file is None:
+        if profile.file is None:
             raise RefusedError(
                 "profile_not_ready",
-                f"profile {found.id} has no trace: "
-                f"{found.problem or 'it is still running. Try again later'}",
+                f"profile {profile.id} has no trace: "
+                f"{profile.problem or 'it is still running. Try again later'}",
             )
-        size = next((file.size for file in folder.files() if file.name == found.file), None)
+        size = next((file.size for file in folder.files() if file.name == profile.file), None)
         if size is None:
             raise NotFoundError(
                 "profile_not_found",
-                f"the trace of profile {found.id} was removed from storage. Take a new profile",
+                f"the trace of profile {profile.id} was removed from storage. Take a new profile",
             )
 
         def chunks(name: str) -> Generator[bytes]:
             yield from folder.read(name)
 
-        return found.file, ArchiveStream(size, chunks(found.file))
+        return profile.file, ArchiveStream(size, chunks(profile.file))
 
     def _folder(self, job: Job) -> LocalFolder | RemoteFolder:
         return open_folder(self._folder_of(job)).child(FOLDER)
+
+
+def _is_plausible(profile: Profile, profile_id: str) -> bool:
+    """Return whether a record, which the job could have forged, fits its id and has sane values."""
+    trace_names = [profile_id + suffix for suffix in SUFFIXES]
+    numbers = (profile.rank, profile.generation, profile.steps, profile.bytes)
+    return (
+        profile.id == profile_id
+        and (profile.file is None or profile.file in trace_names)
+        and 0 <= profile.requested_at < _MAX_TIMESTAMP
+        and all(0 <= (number or 0) < 2**53 for number in numbers)  # exact as a number in JSON
+    )

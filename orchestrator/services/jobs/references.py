@@ -32,10 +32,10 @@ from workers.storage.folders import local_path
 from workers.system.background import BoundedExecutor
 
 _log = logging.getLogger(__name__)
-ANSWER_S = 10.0
-BATCH = 200  # jobs recorded per transaction
+STORAGE_TIMEOUT_S = 10.0
+BACKFILL_BATCH = 200  # jobs recorded per transaction
 MAX_LINKS = 40  # Linux follows no more in one path
-NAMED = 3  # further jobs in a refusal
+MAX_OTHERS_NAMED = 3  # further jobs in a refusal
 
 # The reason and the remedy.
 _REFUSALS = {
@@ -63,15 +63,18 @@ class DataReferences(ScopedService):
         self._calls = BoundedExecutor(64)
 
     def resolve_paths(self, paths: Iterable[tuple[ReferenceKind, str]]) -> set[DataReference]:
-        """Return a reference for each job, upload or bundle that one of the paths leads into or
-        through.
+        """Return a reference for each job, upload or bundle that a path leads into or through.
+
+        ``paths``: each path or URL with the way in which a job uses it.
         """
         references: set[DataReference] = set()
         for kind, url in paths:
             try:
-                references |= self._calls.wait(self._resolve_path, kind, url, limit_s=ANSWER_S)
+                references |= self._calls.wait(
+                    self._resolve_path, kind, url, limit_s=STORAGE_TIMEOUT_S
+                )
             except TimeoutError as error:
-                # The path may be another project's.
+                # Only the log names the path, because it may belong to another project.
                 _log.warning("storage: %s does not respond: %s", url, error)
                 raise Unavailable(
                     f"storage: a path in a job's {kind} does not respond; the server's log names it"
@@ -84,6 +87,7 @@ class DataReferences(ScopedService):
         }
 
     def _find_sources(self, kind: ReferenceKind, place: str) -> Iterator[DataReference]:
+        """Yield a reference for each upload, bundle or job folder that contains ``place``."""
         names = _split_below(place, self._roots.uploads)
         if names:
             yield DataReference(kind, SCHEME + names[0])
@@ -99,9 +103,7 @@ class DataReferences(ScopedService):
                 yield DataReference(kind, owner.id, _find_checkpoint(kind, names))
 
     def refuse_nested_storage(self, spec: JobSpec) -> None:
-        """Raise InvalidSpecError if the job would store its files inside the folder of another job
-        or an upload.
-        """
+        """Raise InvalidSpecError if the job's storage is in another job's folder or an upload."""
         storages = [
             (kind, url) for kind, url in list_paths(spec, None) if kind is ReferenceKind.STORAGE
         ]
@@ -120,12 +122,12 @@ class DataReferences(ScopedService):
         Also raises RefusedError ``checkpoint_pinned``, ``member_in_use``.
         """
         self._backfill()
-        self._refuse(f"delete job {job_id}", self._store.begin_delete(job_id, now))
+        self._refuse_if_needed(f"delete job {job_id}", self._store.begin_delete(job_id, now))
 
     def begin_upload_deletion(self, upload_id: str) -> None:
         """Close an upload to new jobs, until ``reopen_upload``."""
         self._backfill()
-        self._refuse(
+        self._refuse_if_needed(
             f"delete upload {upload_id}", self._store.references.begin_upload_deletion(upload_id)
         )
 
@@ -137,7 +139,7 @@ class DataReferences(ScopedService):
         """Mark a checkpoint as unpinned. Only then may its pin leave storage."""
         self._backfill()
         dependents = self._store.references.begin_unpin(checkpoint.job_id, checkpoint.url)
-        self._refuse(f"unpin the checkpoint of step {checkpoint.step}", dependents)
+        self._refuse_if_needed(f"unpin the checkpoint of step {checkpoint.step}", dependents)
 
     def refuse_damage(self, checkpoint: TrackedCheckpoint) -> None:
         """Refuse a drill on a checkpoint that a job needs."""
@@ -145,7 +147,7 @@ class DataReferences(ScopedService):
         dependents = self._store.references.find_checkpoint_dependents(
             checkpoint.job_id, checkpoint.url
         )
-        self._refuse(f"damage the checkpoint of step {checkpoint.step}", dependents)
+        self._refuse_if_needed(f"damage the checkpoint of step {checkpoint.step}", dependents)
 
     def list_needed_sources(self) -> set[str]:
         """Return the ``source`` of every reference that still holds."""
@@ -160,14 +162,17 @@ class DataReferences(ScopedService):
         table = self._store.references
         job_ids = table.list_unrecorded()
         resolve_storage = cache(self._resolve_old_storage)  # many jobs share one, and it may hang
-        for first in range(0, len(job_ids), BATCH):
-            jobs = table.read_definitions(job_ids[first : first + BATCH])
+        for first in range(0, len(job_ids), BACKFILL_BATCH):
+            jobs = table.read_definitions(job_ids[first : first + BACKFILL_BATCH])
             table.record({job.id: self._find_references(job, resolve_storage) for job in jobs})
 
     def _find_references(
         self, job: JobDefinition, resolve_storage: Callable[[str], set[DataReference]]
     ) -> set[DataReference]:
-        """Of its paths, an ended job needs only its storage and a checkpoint in a bundle."""
+        """Return the data that a job from an older version refers to.
+
+        Of its paths, an ended job needs only its storage and a checkpoint in a bundle.
+        """
         references = set(list_named_references(job.spec, job.origin))
         for kind, url in list_paths(job.spec, job.origin):
             if job.ended_at is None or url.startswith(self._roots.bundles):
@@ -177,9 +182,10 @@ class DataReferences(ScopedService):
         return references
 
     def _resolve_old_storage(self, url: str) -> set[DataReference]:
-        """If an ended job's storage hangs, keep the jobs whose ids are in its path.
+        """Return the references of an ended job's storage.
 
-        A mount that is gone must not block all deletions.
+        If that storage hangs, protect the jobs whose ids are in its path. A mount that is gone must
+        not block all deletions.
         """
         try:
             return self.acting_for(SERVER).resolve_paths([(ReferenceKind.STORAGE, url)])
@@ -188,7 +194,7 @@ class DataReferences(ScopedService):
                 raise
             return {DataReference(ReferenceKind.STORAGE, job_id) for job_id in JOB_ID.findall(url)}
 
-    def _refuse(self, action: str, dependents: Sequence[DependentJob]) -> None:
+    def _refuse_if_needed(self, action: str, dependents: Sequence[DependentJob]) -> None:
         """Raise RefusedError if there are dependents.
 
         Name only those that the principal may view.
@@ -204,19 +210,21 @@ class DataReferences(ScopedService):
 
 
 def _explain_need(kind: ReferenceKind, visible: Sequence[DependentJob]) -> str:
+    """Return who needs some data, and the remedy. ``visible``: the dependents that we may name."""
     reason, remedy = _REFUSALS[kind]
     if not visible:
         return f"{reason.format('a job in another project')}; an admin can see which one"
     first, *others = dict.fromkeys(job.id for job in visible)
     text = f"{reason.format(first)}; {remedy}"
     if others:
-        text += f". Other jobs that need it include {', '.join(others[:NAMED])}"
+        text += f". Other jobs that need it include {', '.join(others[:MAX_OTHERS_NAMED])}"
     return text
 
 
 def _find_checkpoint(kind: ReferenceKind, names: list[str]) -> str:
-    """Return the ``checkpoint`` of a reference to the place that ``names`` lead to from a job's
-    folder.
+    """Return which checkpoint of a job a path needs: its folder's name, all, or "" for none.
+
+    ``names``: the parts of the path below the job's folder.
     """
     if kind is ReferenceKind.INPUT and names in ([], [FOLDER]):
         return ALL_CHECKPOINTS
@@ -227,23 +235,21 @@ def _find_checkpoint(kind: ReferenceKind, names: list[str]) -> str:
 
 
 def _split_below(place: str, folder: str) -> list[str] | None:
-    """Return the names that lead from ``folder`` down to the canonical ``place``; None if that is
-    outside.
-    """
-    above = _trace_path(folder)[-1].split("/")
+    """Return the parts of the canonical path ``place`` below ``folder``; None if it is outside."""
+    folder_names = _trace_path(folder)[-1].split("/")
     names = place.split("/")
-    return names[len(above) :] if names[: len(above)] == above else None
+    return names[len(folder_names) :] if names[: len(folder_names)] == folder_names else None
 
 
 def _trace_path(url: str) -> list[str]:
     """Return the canonical place of each symbolic link on the way to ``url``, then that of its end.
 
-    The path needs them all.
+    The path breaks if any of them is deleted.
     """
     path = local_path(url)
     if path is None:
         return [normalize_bucket_url(url)]
-    pending = list(reversed(path.parts))
+    pending = list(reversed(path.parts))  # a stack of the names that are still to follow
     folder = "/"
     links: list[str] = []
     while pending and len(links) <= MAX_LINKS and os.path.isdir(folder):

@@ -57,32 +57,37 @@ class RetentionLoop:
         self._bundles = bundles
         self._clock = clock
         self._uploads = uploads
-        self._leads = leads
+        self._is_leader = leads
         self._keep_days = keep_days
         self._stopping = threading.Event()
 
     def once(self) -> None:
         """Delete everything that is due. Raises Unavailable, OSError."""
-        if not self._leads():
+        if not self._is_leader():
             return
         # If the clock was ahead at the start, new jobs must not count as old.
         now = min(self._clock.now(), time.time())
         self._delete_jobs(self._store.being_deleted(), "its deletion was interrupted")
         if self._keep_days is not None:
-            old = self._store.ended_before(now - self._keep_days * DAY, BATCH)
-            self._delete_jobs(old, f"it ended more than {self._keep_days:g} days ago")
-        self._bundles.remove_parts(now - UNUSED_S)
+            expired_ids = self._store.ended_before(now - self._keep_days * DAY, BATCH)
+            self._delete_jobs(expired_ids, f"it ended more than {self._keep_days:g} days ago")
+        self._remove_unused_bundles(untouched_since=now - UNUSED_S)
+        needed = self._references.list_needed_sources()
+        removed_uploads = self._uploads.remove_incomplete(now - ABANDONED_S, needed)
+        self._store.projects.forget(removed_uploads)
+
+    def _remove_unused_bundles(self, untouched_since: float) -> None:
+        self._bundles.remove_parts(untouched_since)
+        # List the bundles before reading the jobs, because a submit renews its bundle.
+        old_bundles = self._bundles.older_than(untouched_since)
+        if not old_bundles:
+            return
         list_needed = self._references.list_needed_sources
-        # Before reading the jobs, because a submit renews its bundle.
-        stored = self._bundles.older_than(now - UNUSED_S)
-        for sha in sorted(stored - list_needed()) if stored else ():
+        for sha in sorted(old_bundles - list_needed()):
             # Check again: a new job may use a bundle that could not be renewed.
-            if sha not in list_needed() and self._bundles.remove_older(sha, now - UNUSED_S):
+            if sha not in list_needed() and self._bundles.remove_older(sha, untouched_since):
                 self._store.projects.forget([sha])
                 _log.info("removed bundle %s, which no job uses", sha)
-        self._store.projects.forget(
-            self._uploads.remove_incomplete(now - ABANDONED_S, list_needed())
-        )
 
     def _delete_jobs(self, ids: list[str], why: str) -> None:
         for job_id in ids:

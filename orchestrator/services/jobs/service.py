@@ -100,11 +100,10 @@ class JobService(ScopedService):
         Raises NotFoundError, RefusedError ``job_is_final`` (SUCCEEDED, FAILED) or
         ``ambiguous_name``.
         """
-
         who = self.principal.who
 
-        def wanted(job: Job) -> tuple[Job, str]:
-            asked = job.desired is DesiredJobState.CANCEL
+        def mark_cancelled(job: Job) -> tuple[Job, str]:
+            is_already_requested = job.desired is DesiredJobState.CANCEL
             if force and not job.state.final:
                 text = (
                     "its study stops it at the target"
@@ -112,18 +111,21 @@ class JobService(ScopedService):
                     else f"{who} cancelled the job without a final checkpoint"
                 )
                 return replace(job, desired=DesiredJobState.CANCEL, grace_s=0.0, forced=True), text
-            known_s = job_grace_s(job, self._queries.attempt(job.id, job.attempt))
-            if asked and (job.state.final or grace_s is None or grace_s >= known_s):
-                return job, ""
+            current_grace_s = job_grace_s(job, self._queries.attempt(job.id, job.attempt))
+            if is_already_requested and (
+                job.state.final or grace_s is None or grace_s >= current_grace_s
+            ):
+                return job, ""  # this request changes nothing
             text = (
                 f"{who} shortened the grace period to {grace_s:g} s"
-                if asked
+                if is_already_requested
                 else f"{who} cancelled the job"
             )
             return replace(job, desired=DesiredJobState.CANCEL, grace_s=grace_s), text
 
-        job = self._intend(ref, JobVerb.CANCEL, Reason.CANCEL_REQUESTED, wanted)
-        if job.attempt:  # it may have been suspended, and no attempt will follow
+        job = self._save_intent(ref, JobVerb.CANCEL, Reason.CANCEL_REQUESTED, mark_cancelled)
+        # A suspended job may have kept base checkpoints for a next attempt, which will never come.
+        if job.attempt:
             self._stored.discard_bases(self._folder_of(job), job.attempt)
         return job
 
@@ -134,24 +136,24 @@ class JobService(ScopedService):
         RefusedError ``job_is_final``, ``job_is_cancelling``, ``ambiguous_name``.
         """
 
-        def wanted(job: Job) -> tuple[Job, str]:
+        def mark_suspended(job: Job) -> tuple[Job, str]:
             if self._is_operator and self.principal.user != job.user:
                 job = replace(job, suspended_by=self.principal.user)
-            return replace(
-                job, desired=DesiredJobState.SUSPEND
-            ), f"{self.principal.who} suspended the job"
+            job = replace(job, desired=DesiredJobState.SUSPEND)
+            return job, f"{self.principal.who} suspended the job"
 
-        return self._intend(ref, JobVerb.SUSPEND, Reason.SUSPEND_REQUESTED, wanted)
+        return self._save_intent(ref, JobVerb.SUSPEND, Reason.SUSPEND_REQUESTED, mark_suspended)
 
     def resume(self, ref: str) -> Job:
         """Put a job back into the queue that is suspended, or pauses after a lost attempt.
 
-        One that is still being suspended follows when
-        that is done. Raises like ``suspend``, ForbiddenError, and RefusedError ``job_is_held``.
+        A job that is still being suspended resumes when that is done. Raises like ``suspend``,
+        ForbiddenError, and RefusedError ``job_is_held``.
         """
 
-        def wanted(job: Job) -> tuple[Job, str]:
+        def mark_resumed(job: Job) -> tuple[Job, str]:
             self.respect_suspension(job, job.suspended_by, JobVerb.RESUME)
+            # A user cannot end a hold, such as a reached cost limit, by resuming the job.
             if (
                 job.state is JobState.SUSPENDED
                 and job.desired is DesiredJobState.RUN
@@ -161,16 +163,16 @@ class JobService(ScopedService):
                     "job_is_held", f"job {job.id} cannot resume: it is {job.message}"
                 )
             job = replace(job, turn=replace(job.turn, retry_at=None))
-            return replace(
-                job, desired=DesiredJobState.RUN, suspended_by=None
-            ), f"{self.principal.who} resumed the job"
+            job = replace(job, desired=DesiredJobState.RUN, suspended_by=None)
+            return job, f"{self.principal.who} resumed the job"
 
-        return self._intend(ref, JobVerb.RESUME, EventReason.RESUME_REQUESTED, wanted)
+        return self._save_intent(ref, JobVerb.RESUME, EventReason.RESUME_REQUESTED, mark_resumed)
 
     @property
     def _is_operator(self) -> bool:
-        """KeepStep itself does not count: it suspends and resumes trials for the owner of
-        a study.
+        """Whether a person with an operator's rights asks.
+
+        KeepStep itself does not count: it suspends and resumes trials for the owner of a study.
         """
         return self.principal != SERVER and self.principal.may(Permission.OPERATE)
 
@@ -183,66 +185,61 @@ class JobService(ScopedService):
             )
 
     def _is_held(self, job: Job) -> bool:
-        return (
-            find_hold(
-                job,
-                {one.id: one for one in self._store.sets.open()},
-                self._store.projects.all(),
-                self._clock.now(),
-            )
-            is not None
-        )
+        """Return whether a rung, its suspended set or a cost limit keeps the job suspended."""
+        sets = {experiment.id: experiment for experiment in self._store.sets.open()}
+        return find_hold(job, sets, self._store.projects.all(), self._clock.now()) is not None
 
     def set_max_cost(self, ref: str, amount: float | None) -> Job:
-        """Change or remove the cost limit of a job or set.
+        """Change the cost limit of a job or set, or remove it if ``amount`` is None.
 
         A job that the old one has stopped then resumes. Raises NotFoundError, InvalidSpecError,
         RefusedError ``job_is_final``, ``job_is_cancelling``, ``limit_already_spent``,
         ``ambiguous_name``.
         """
         for _ in range(_TRIES):
-            require_verb_allowed(JobVerb.SUSPEND, job := self.one(ref))
+            job = self.one(ref)
+            require_verb_allowed(JobVerb.SUSPEND, job)  # the same states allow both
+            limit = None
+            limit_text = "none"
             if amount is not None:
-                self._costs.require_prices()
-                costs = self._costs.acting_for(SERVER)  # a limit counts all costs, whoever asks
-                spent = costs.sum_by_job([job.id])[job.id].cost() or 0.0
-                old = job.cost_limit
-                if old is not None and old.reached and amount <= max(spent, old.amount):
-                    text = (
-                        f"job {job.id} has reached its limit of {old.amount:g}, "
-                        f"and has cost {format_money(spent, self._costs.currency)}"
-                    )
-                    raise RefusedError(
-                        "limit_already_spent", f"{text}; give more than both", "max_cost"
-                    )
-            text = (
-                f"{self.principal.who} set max_cost to "
-                f"{'none' if amount is None else format_money(amount, self._costs.currency)}"
-            )
+                self._check_new_limit(job, amount)
+                limit = CostLimit(amount)
+                limit_text = format_money(amount, self._costs.currency)
+            text = f"{self.principal.who} set max_cost to {limit_text}"
             event = JobEvent(job.id, self._clock.now(), str(EventReason.COST_LIMIT_CHANGED), text)
-            saved = self._store.limits.save(
-                job, None if amount is None else CostLimit(amount), [event]
-            )
-            if saved:
+            saved = self._store.limits.save(job, limit, [event])
+            if saved:  # else the limit has changed meanwhile
                 self.principal.audit(detail=text)
                 log_events(event)
                 self._wake.set()
                 return saved
         raise VersionConflictError(f"job {ref} kept changing")
 
+    def _check_new_limit(self, job: Job, amount: float) -> None:
+        """Refuse a cost limit without prices, or one that would not let a stopped job go on."""
+        self._costs.require_prices()
+        costs = self._costs.acting_for(SERVER)  # a limit counts all costs, whoever asks
+        spent = costs.sum_by_job([job.id])[job.id].cost() or 0.0
+        old = job.cost_limit
+        if old is not None and old.reached and amount <= max(spent, old.amount):
+            text = (
+                f"job {job.id} has reached its limit of {old.amount:g}, "
+                f"and has cost {format_money(spent, self._costs.currency)}"
+            )
+            raise RefusedError("limit_already_spent", f"{text}; give more than both", "max_cost")
+
     def make_preemptible(self, ref: str) -> Job:
-        """Set ``preemptible: true`` in the spec of a job, or of a set and its active members, so
-        that they may borrow GPUs.
+        """Make a job preemptible, or a set and its active members, so that they may borrow GPUs.
 
         There is no way back, because a borrower could then keep another project's quota. Raises
         like ``suspend``.
         """
         text = f"{self.principal.who} made the job preemptible, so it may borrow GPUs"
 
-        def wanted(job: Job) -> tuple[Job, str]:
+        def mark_preemptible(job: Job) -> tuple[Job, str]:
             return replace(job, spec=job.spec.model_copy(update={"preemptible": True})), text
 
-        return self._change_with_members(ref, EventReason.MADE_PREEMPTIBLE, wanted)
+        return self._change_with_members(ref, EventReason.MADE_PREEMPTIBLE, mark_preemptible)
 
     def change(self, ref: str, changes: Mapping[str, Any]) -> Job:
         """Change budgets, priority or secrets of a job, or of a set and its active members.
@@ -250,66 +247,78 @@ class JobService(ScopedService):
         A job that pauses then tries at once. Raises like ``suspend``, InvalidSpecError,
         ForbiddenError, RefusedError ``secrets_locked``.
         """
-        found = self.one(ref)
-        _, values = with_live_changes(found.spec, changes)
-        if values and self.principal.user != found.user and not self.principal.is_admin:
+        target = self.one(ref)
+        _, new_secrets = with_live_changes(target.spec, changes)
+        if new_secrets and self.principal.user != target.user and not self.principal.is_admin:
             raise ForbiddenError(
-                f"only user {found.user} or an admin may change the secrets of job {found.id}"
+                f"only user {target.user} or an admin may change the secrets of job {target.id}"
             )
-        shown = (
+        # All changes outside LIVE_FIELDS are secrets, whose values the event must not show.
+        descriptions = (
             f"{name} to {value if name in LIVE_FIELDS else 'a new value'}"
             for name, value in changes.items()
         )
-        text = f"{self.principal.who} set {', '.join(shown)}"
+        text = f"{self.principal.who} set {', '.join(descriptions)}"
 
-        def wanted(job: Job) -> tuple[Job, str]:
+        def apply_changes(job: Job) -> tuple[Job, str]:
             turn = replace(job.turn, retry_at=None, revision=job.turn.revision + 1)
             fields = {name: value for name, value in changes.items() if name in LIVE_FIELDS}
-            return replace(job, spec=with_live_changes(job.spec, fields)[0], turn=turn), text
+            spec, _ = with_live_changes(job.spec, fields)
+            return replace(job, spec=spec, turn=turn), text
 
         try:
-            self._change_with_members(found.id, EventReason.SPEC_CHANGED, wanted, values)
+            self._change_with_members(
+                target.id, EventReason.SPEC_CHANGED, apply_changes, new_secrets
+            )
         except Locked as error:
             raise RefusedError(
                 "secrets_locked",
-                f"the other secrets of job {found.id} cannot be decrypted: {error}; "
+                f"the other secrets of job {target.id} cannot be decrypted: {error}; "
                 "set all of them",
             ) from error
-        for warning in masking_warnings(values):
+        for warning in masking_warnings(new_secrets):
             self.note(
-                self.job(found.id),
-                JobEvent(found.id, self._clock.now(), str(EventReason.SECRET_NOT_MASKED), warning),
+                self.job(target.id),
+                JobEvent(target.id, self._clock.now(), str(EventReason.SECRET_NOT_MASKED), warning),
             )
-        return self.job(found.id)
+        return self.job(target.id)
 
     def _change_with_members(
         self,
         ref: str,
         reason: EventReason,
-        wanted: JobIntent,
+        intent: JobIntent,
         secrets: Mapping[str, str] | None = None,
     ) -> Job:
-        saved = self._intend(ref, JobVerb.SUSPEND, reason, wanted, secrets)
+        """Apply a change to a job and, if it is a set, to its active members. Return the job.
+
+        Such changes are allowed in the same states as a suspension.
+        """
+        saved = self._save_intent(ref, JobVerb.SUSPEND, reason, intent, secrets)
         if saved.set_state is not None:
             for member_id in self._queries.active_members(saved.id):
                 with suppress(RefusedError):  # it is ending
-                    self._intend(member_id, JobVerb.SUSPEND, reason, wanted, secrets)
+                    self._save_intent(member_id, JobVerb.SUSPEND, reason, intent, secrets)
             self.principal.audit(target=saved.id)
         return saved
 
-    def _intend(
+    def _save_intent(
         self,
         ref: str,
         verb: JobVerb,
         reason: Reason | EventReason,
-        wanted: JobIntent,
+        intent: JobIntent,
         secrets: Mapping[str, str] | None = None,
     ) -> Job:
-        """Save what a user wants. ``secrets``: new values."""
+        """Apply ``intent`` to a job, save it with an event, and wake the reconciler.
+
+        Start over if the job changes at the same time. ``verb`` decides which states allow the
+        change. ``secrets``: new values for some of the job's secrets.
+        """
         for _ in range(_TRIES):
             job = self.one(ref)
             require_verb_allowed(verb, job)
-            changed, text = wanted(job)
+            changed, text = intent(job)
             if changed == job:
                 return job
             event = JobEvent(
@@ -368,10 +377,11 @@ class JobService(ScopedService):
 
 def require_verb_allowed(verb: JobVerb, job: Job) -> None:
     """Raise RefusedError if the job's state does not allow ``verb``."""
-    found = find_verb_effect(verb, job)
-    if not isinstance(found, VerbEffect):
+    effect_or_refusal = find_verb_effect(verb, job)
+    if not isinstance(effect_or_refusal, VerbEffect):
         raise RefusedError(
-            found, f"job {job.id} is {job.state}, so {verb} is refused: {REFUSALS[found]}"
+            effect_or_refusal,
+            f"job {job.id} is {job.state}, so {verb} is refused: {REFUSALS[effect_or_refusal]}",
         )
 
 

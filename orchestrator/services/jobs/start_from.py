@@ -36,23 +36,23 @@ class OriginResolver:
     def find_retry_origin(self, parent: Job, step: int | None) -> Origin | None:
         """Return the checkpoint of ``step``, or the newest intact one that NaN has not ruined.
 
-        If there is none, return the one that
-        ``parent`` started from.
+        If ``parent`` has none, return the one that it started from, or None to start from zero.
 
         Raises NotFoundError ``checkpoint_not_found``, RefusedError ``checkpoint_damaged``,
         ``no_sound_checkpoint``.
         """
         self._inventory.refresh(parent)
         if step is not None:
-            known = self._queries.checkpoint(parent.id, step)
-            if known is None:
+            requested = self._queries.checkpoint(parent.id, step)
+            if requested is None:
                 raise NotFoundError("checkpoint_not_found", explain_no_checkpoint(parent, step))
-            if known.problem is not None:
-                raise RefusedError("checkpoint_damaged", f"step: {_explain_damage(known)}")
-            return _origin(known)
-        found = self._newest(parent)
-        intact = [checkpoint for checkpoint in found if checkpoint.problem is None]
-        if not intact and (found or parent.checkpoint_step is not None):
+            if requested.problem is not None:
+                raise RefusedError("checkpoint_damaged", f"step: {_explain_damage(requested)}")
+            return _as_origin(requested)
+        checkpoints = self._list_newest(parent)
+        intact = [checkpoint for checkpoint in checkpoints if checkpoint.problem is None]
+        had_checkpoints = bool(checkpoints) or parent.checkpoint_step is not None
+        if had_checkpoints and not intact:  # it must not start over silently
             text = (
                 f"all checkpoints of job {parent.id} are damaged or unreadable; "
                 "to start from step 0, submit the job as a new one"
@@ -63,9 +63,10 @@ class OriginResolver:
     def _inherit_origin(self, parent: Job) -> Origin | None:
         """Return the checkpoint that ``parent`` started from.
 
-        Its reference ended with it, so that one may be pruned by now.
+        Raises RefusedError if it was pruned, which can happen once ``parent`` no longer needs it.
         """
         origin = parent.origin
+        # We can tell only if the job that wrote it still exists, and the user may view it.
         if (
             origin
             and self._queries.job_names([origin.job_id])
@@ -79,10 +80,13 @@ class OriginResolver:
         return origin
 
     def explain_skipped(self, source: Job) -> str:
-        """Return a remark if a start that names no step skips the newest intact checkpoint because
-        of NaN.
+        """Return a remark if NaN has ruined the newest intact checkpoint, else an empty text.
+
+        A start that names no step skips that checkpoint.
         """
-        intact = [checkpoint for checkpoint in self._newest(source) if checkpoint.problem is None]
+        intact = [
+            checkpoint for checkpoint in self._list_newest(source) if checkpoint.problem is None
+        ]
         if intact and _is_ruined(source, intact[0]):
             return f", because NaN has ruined the newest state, of step {intact[0].step}"
         return ""
@@ -94,58 +98,59 @@ class OriginResolver:
         """
         source = self._queries.job(wanted.job or "", project)
         if source is None:
-            raise _refusal("job", explain_unknown_job(wanted.job or "", project))
+            raise _start_from_error("job", explain_unknown_job(wanted.job or "", project))
         origin = self._choose_checkpoint(self._queries.results_of(source), wanted)
         return replace(origin, is_of_other_project=source.project != project)
 
     def _choose_checkpoint(self, source: Job, wanted: StartFrom) -> Origin:
+        """Return the checkpoint of ``source`` that ``start_from`` means. Raises InvalidSpecError.
+
+        Without a step, that is the newest one that is usable and safe from pruning.
+        """
         self._inventory.refresh(source)
         if wanted.step is not None:
-            known = self._queries.checkpoint(source.id, wanted.step)
-            if known is None:
-                raise _refusal("step", explain_no_checkpoint(source, wanted.step))
-            if known.problem is not None:
-                raise _refusal("step", _explain_damage(known))
-            if not _is_safe_from_pruning(source, known):
-                raise _refusal("step", explain_missing_pin(source.id, source.state, known.step))
-            return _origin(known)
-        intact = [
+            requested = self._queries.checkpoint(source.id, wanted.step)
+            if requested is None:
+                raise _start_from_error("step", explain_no_checkpoint(source, wanted.step))
+            if requested.problem is not None:
+                raise _start_from_error("step", _explain_damage(requested))
+            if not _is_safe_from_pruning(source, requested):
+                raise _start_from_error(
+                    "step", explain_missing_pin(source.id, source.state, requested.step)
+                )
+            return _as_origin(requested)
+        usable = [
             checkpoint
-            for checkpoint in self._newest(source)
+            for checkpoint in self._list_newest(source)
             if checkpoint.problem is None and not _is_ruined(source, checkpoint)
         ]
-        if not intact:
-            other = (
+        if not usable:
+            origin_hint = (
                 f"; it started from step {source.origin.step} of {source.origin.source}"
                 if source.origin is not None
                 else ""
             )
-            raise _refusal(
+            raise _start_from_error(
                 "job",
-                f"job {source.id} has no intact checkpoint{other}; "
+                f"job {source.id} has no intact checkpoint{origin_hint}; "
                 "choose another job, or leave start_from out",
             )
-        kept = next(
-            (checkpoint for checkpoint in intact if _is_safe_from_pruning(source, checkpoint)), None
-        )
-        if kept is None:
-            raise _refusal("job", explain_missing_pin(source.id, source.state, intact[0].step))
-        return _origin(kept)
+        for checkpoint in usable:
+            if _is_safe_from_pruning(source, checkpoint):
+                return _as_origin(checkpoint)
+        raise _start_from_error("job", explain_missing_pin(source.id, source.state, usable[0].step))
 
-    def _newest(self, job: Job) -> list[TrackedCheckpoint]:
-        return self._queries.checkpoints(job.id, NEWEST, None)[0]
+    def _list_newest(self, job: Job) -> list[TrackedCheckpoint]:
+        checkpoints, _ = self._queries.checkpoints(job.id, limit=NEWEST, after=None)
+        return checkpoints
 
 
 def find_newest_valid(job: Job, checkpoints: Sequence[TrackedCheckpoint]) -> Origin | None:
-    """Return the first of a job's checkpoints that is neither damaged nor ruined by NaN."""
-    return next(
-        (
-            _origin(each)
-            for each in checkpoints
-            if each.problem is None and not _is_ruined(job, each)
-        ),
-        None,
-    )
+    """Return the first of ``checkpoints`` (newest first) that is not damaged or ruined by NaN."""
+    for checkpoint in checkpoints:
+        if checkpoint.problem is None and not _is_ruined(job, checkpoint):
+            return _as_origin(checkpoint)
+    return None
 
 
 def find_origin_at_path(
@@ -161,7 +166,7 @@ def find_origin_at_path(
     remedy = "The server and all nodes must be able to read it"
     if spec.start_from.in_working_dir:
         if bundle_url is None:
-            raise _refusal(
+            raise _start_from_error(
                 "path",
                 f"{path} is relative, but the job has no working_dir; "
                 "set working_dir, or use an absolute path or a URL",
@@ -171,20 +176,20 @@ def find_origin_at_path(
     try:
         is_local = local_path(url) is not None and not spec.start_from.in_working_dir
         user = find_file_user(project) if is_local else None
-        return Origin(
-            "", url, stored.inspect(url, None if spec.roles else spec.resources.world_size, user)
-        )
+        world_size = None if spec.roles else spec.resources.world_size
+        step = stored.inspect(url, world_size, user)
+        return Origin(job_id="", url=url, step=step)
     except FileNotFoundError:
-        raise _refusal(
+        raise _start_from_error(
             "path",
             f"no checkpoint found at {path}. Name a .tar file, or a folder with a manifest.json. "
             f"{remedy}",
         ) from None
     except (ValueError, PermissionError) as error:
-        raise _refusal("path", f"cannot start from {path}: {error}") from error
+        raise _start_from_error("path", f"cannot start from {path}: {error}") from error
 
 
-def _origin(checkpoint: TrackedCheckpoint) -> Origin:
+def _as_origin(checkpoint: TrackedCheckpoint) -> Origin:
     return Origin(checkpoint.job_id, checkpoint.url, checkpoint.step)
 
 
@@ -204,7 +209,7 @@ def _is_safe_from_pruning(source: Job, checkpoint: TrackedCheckpoint) -> bool:
     return source.state.final or checkpoint.pinned_at is not None
 
 
-def _refusal(field: str, message: str) -> InvalidSpecError:
+def _start_from_error(field: str, message: str) -> InvalidSpecError:
     return InvalidSpecError(FieldError(f"start_from.{field}", message))
 
 
@@ -215,5 +220,7 @@ def explain_no_checkpoint(job: Job, step: int) -> str:
     )
 
 
-def _explain_damage(known: TrackedCheckpoint) -> str:
-    return f"the checkpoint of step {known.step} is damaged: {known.problem}; choose another"
+def _explain_damage(checkpoint: TrackedCheckpoint) -> str:
+    return (
+        f"the checkpoint of step {checkpoint.step} is damaged: {checkpoint.problem}; choose another"
+    )

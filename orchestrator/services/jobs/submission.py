@@ -6,7 +6,7 @@ import hashlib
 import json
 import threading
 from base64 import b32encode
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from secrets import token_bytes
 from typing import Any
@@ -22,7 +22,7 @@ from orchestrator.core.model.projects import DEFAULT_PROJECT
 from orchestrator.core.model.states import JobState
 from orchestrator.core.spec.changes import with_changes
 from orchestrator.core.spec.job_spec import JobSpec, dump_spec, split_secret_values
-from orchestrator.core.submission.references import with_compared_specs
+from orchestrator.core.submission.references import DataReference, with_compared_specs
 from orchestrator.core.submission.spec_defaults import list_unset_fields, reopen_resources
 from orchestrator.errors import KeyReusedError, Locked, RefusedError, SourceDeletedError
 from orchestrator.ports import WallClock
@@ -85,37 +85,35 @@ class SubmissionService(ScopedService):
     ) -> tuple[Job, bool]:
         """Create a job, or find the one that the same key created before.
 
-        Return it and whether it is new. ``body_hash``: of the spec
-        without secret values. Raises KeyReusedError, InvalidSpecError, RefusedError
-        ``bundle_not_found``, ``storage_unusable``, ``secrets_locked``.
+        Return it and whether it is new. ``body_hash`` is the hash of the spec without secret
+        values. Raises KeyReusedError, InvalidSpecError, RefusedError ``bundle_not_found``,
+        ``storage_unusable``, ``secrets_locked``.
         """
         chosen = list_unset_fields(spec)
         spec = self._validator.admit(spec)
         origin = self._validator.starts_from(spec, planning=False)
         now = self._clock.now()
-        # Last, because older clients upload the code when nothing else is wrong.
+        # Check this last, because older clients upload the code when nothing else is wrong.
         self._validator.check_bundle(spec)
-        spec, values = split_secret_values(spec)
+        spec, secret_values = split_secret_values(spec)
         job = new_job(self._new_id(), spec, now, origin=origin, chosen=chosen)
-        where = "" if origin is None else f"; starts {_describe_origin(origin)}"
-        is_latest = spec.start_from is not None and spec.start_from.step is None
-        if is_latest and origin and origin.job_id and (source := self._queries.job(origin.job_id)):
-            where += self._origins.explain_skipped(source)
-        caveat = self._validator.caveat(spec)
-        event = JobEvent(
-            job.id,
-            now,
-            str(Reason.SUBMITTED),
-            f"submitted as {job.name!r}{where}" + (f". {caveat}" if caveat else ""),
-        )
-        return self._add(
-            initialize_job(job, None),
-            event,
-            idempotency_key,
-            body_hash,
-            self._secrets.seal(values),
-            values,
-        )
+        event = JobEvent(job.id, now, str(Reason.SUBMITTED), self._describe_submission(job))
+        job = initialize_job(job, original=None)
+        sealed = self._secrets.seal(secret_values)
+        return self._save_new_job(job, event, idempotency_key, body_hash, sealed, secret_values)
+
+    def _describe_submission(self, job: Job) -> str:
+        """Return the message of a new job's first event: its name, its start and any caveat."""
+        message = f"submitted as {job.name!r}"
+        origin = job.origin
+        if origin is not None:
+            message += f"; starts {_describe_origin(origin)}"
+            wants_latest = job.spec.start_from is not None and job.spec.start_from.step is None
+            source = self._queries.job(origin.job_id) if wants_latest and origin.job_id else None
+            if source:
+                message += self._origins.explain_skipped(source)
+        caveat = self._validator.caveat(job.spec)
+        return f"{message}. {caveat}" if caveat else message
 
     def retry(
         self,
@@ -124,12 +122,10 @@ class SubmissionService(ScopedService):
         idempotency_key: str | None = None,
         changes: Mapping[str, Any] | None = None,
     ) -> tuple[Job, bool]:
-        """Create a job with the spec and secrets of an ended one, and ``changes`` ({dotted field
-        name: value}).
+        """Create a job with the spec and secrets of an ended one. Return it and whether it is new.
 
-        Return it and whether it is
-        new: while a retry is active, the same request returns it. Starts from the checkpoint of
-        ``step``, by default the newest intact one.
+        While a retry is active, the same request returns it. The job starts from the checkpoint of
+        ``step``, by default the newest intact one. ``changes``: new values by dotted field name.
 
         Raises NotFoundError, ForbiddenError, KeyReusedError, InvalidSpecError, RefusedError
         ``job_not_final``, ``no_sound_checkpoint``, ``checkpoint_damaged``, ``parent_deleted``,
@@ -141,52 +137,43 @@ class SubmissionService(ScopedService):
             parent, self._queries.suspending_operator(parent), JobVerb.RETRY
         )
         spec = reopen_resources(parent.spec, parent.chosen)
-        spec, new = split_secret_values(with_changes(spec, changes)) if changes else (spec, {})
+        new_secrets: Mapping[str, str] = {}
+        if changes:
+            spec, new_secrets = split_secret_values(with_changes(spec, changes))
         chosen = list_unset_fields(spec)
-        spec = spec.model_copy(update={"project": spec.project or parent.project})
-        # They have ended, and may be deleted by now.
-        if not parent.chain.awaits and spec.after == parent.spec.after:
-            spec = spec.model_copy(update={"after": ()})
-        spec = self._validator.admit(
-            spec, new_storage=spec.checkpoint.storage != parent.spec.checkpoint.storage
-        )
+        spec = self._admit_retry(spec, parent)
         origin = self._origins.find_retry_origin(parent, step)
         now = self._clock.now()
         if spec.bundle != parent.spec.bundle or spec.study:
             self._validator.check_bundle(spec)
-        job = initialize_job(
-            new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen),
-            parent,
-        )
+
+        job = new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen)
+        job = initialize_job(job, original=parent)
         job = replace(job, protection=parent.protection.for_retry())
-        where = "from zero" if origin is None else _describe_origin(origin)
-        if origin is None and spec.restart.resume:
-            where = "from the script's own checkpoint, if that job has left one"
-        if job.set_state is not None and job.set_state.started:
-            where = "the members that have no result, each from its checkpoint"
+        message = f"submitted as a retry of job {parent.id}; starts {_describe_retry_start(job)}"
         if step is None:
-            where += self._origins.explain_skipped(parent)
-        changed = f"; changed: {', '.join(sorted(changes))[:300]}" if changes else ""
-        event = JobEvent(
-            job.id,
-            now,
-            str(Reason.SUBMITTED),
-            f"submitted as a retry of job {parent.id}; starts {where}{changed}",
-        )
-        request = dump_spec(spec)
-        # They change with the nodes.
-        request["resources"] |= dict.fromkeys(reopen_resources(spec, chosen).resources.left_open)
-        asked = hashlib.sha256(
-            json.dumps(["retry", parent.id, step, request], sort_keys=True).encode()
-        ).hexdigest()
+            message += self._origins.explain_skipped(parent)
+        if changes:
+            message += f"; changed: {', '.join(sorted(changes))[:300]}"
+        event = JobEvent(job.id, now, str(Reason.SUBMITTED), message)
+        request_hash = _hash_retry_request(job, step)
         try:
-            sealed = self._secrets.merge(parent, spec.secrets, new)
+            sealed = self._secrets.merge(parent, spec.secrets, new_secrets)
         except Locked as error:
             raise RefusedError(
                 "secrets_locked",
                 f"the secrets of job {parent.id} cannot be decrypted: {error}; submit a new job",
             ) from error
-        return self._add(job, event, idempotency_key, asked, sealed, new)
+        return self._save_new_job(job, event, idempotency_key, request_hash, sealed, new_secrets)
+
+    def _admit_retry(self, spec: JobSpec, parent: Job) -> JobSpec:
+        """Validate and complete the spec for a retry of ``parent``."""
+        spec = spec.model_copy(update={"project": spec.project or parent.project})
+        # The jobs that the parent has waited for have ended, and may be deleted by now.
+        if not parent.chain.awaits and spec.after == parent.spec.after:
+            spec = spec.model_copy(update={"after": ()})
+        has_new_storage = spec.checkpoint.storage != parent.spec.checkpoint.storage
+        return self._validator.admit(spec, new_storage=has_new_storage)
 
     def retry_starts_from(self, parent: Job, step: int | None) -> Origin | None:
         """Return the checkpoint from which ``retry`` would start; None: from zero.
@@ -196,61 +183,36 @@ class SubmissionService(ScopedService):
         require_verb_allowed(JobVerb.RETRY, parent)
         return self._origins.find_retry_origin(parent, step)
 
-    def _add(
+    def _save_new_job(
         self,
         job: Job,
         event: JobEvent,
         key: str | None,
-        asked: str,
-        sealed: str | None,
-        values: Mapping[str, str],
+        request_hash: str,
+        sealed_secrets: str | None,
+        secret_values: Mapping[str, str],
     ) -> tuple[Job, bool]:
-        """Save a new job. ``asked``: hash of the request, without the ``values`` of its secrets."""
-        warnings = self._validator.check_script(job.spec)
-        by_path = self._validator.resolve_paths(job)
+        """Save a new job, or find the one of an equal request. Return it and whether it is new.
+
+        ``key`` is the idempotency key. ``request_hash`` does not cover the ``secret_values``.
+        """
+        script_warnings = self._validator.check_script(job.spec)
+        path_references = self._validator.resolve_paths(job)
         job = replace(job, project=job.spec.project or DEFAULT_PROJECT, user=self.principal.user)
-        # Keys have no spaces.
-        key = key and (key if self.principal.token is None else f"{self.principal.user} {key}")
+        if key and self.principal.token is not None:
+            # Each user has their own keys. Keys have no spaces, so no one can forge this prefix.
+            key = f"{self.principal.user} {key}"
         for spec in with_compared_specs(job.spec):
             self._ownership.used_by(spec, job.project)
         if job.parent is not None:
-            # Now, because the parent shows who wrote the code, and it may be deleted soon.
+            # Choose the Unix user now. The parent shows who wrote the code, and may soon be gone.
             self._choose_user(job)
         unfit = self._known_nodes.never_fit(job.spec.resources)
-        limits = None if self.principal.is_admin else self.user_limits
-        try:
-            saved, created = self._store.add_job(job, event, key, asked, sealed, by_path, limits)
-            # The user may have left it since the key's first use.
-            self.principal.require(saved.project)
-            same = created or self._secrets.same(saved.id, sealed)
-        except Locked as error:
-            text = (
-                "an earlier request created this job, but its secrets cannot be compared with "
-                f"yours: {error}"
-            )
-            raise RefusedError("secrets_locked", text) from error
-        except SourceDeletedError as error:
-            raise RefusedError("parent_deleted", f"{error}; submit a new job") from error
-        if not same and key is not None:
-            raise KeyReusedError(
-                f"Idempotency-Key: {key!r} was already used with different secrets; "
-                "use a new key for a new job"
-            )
-        if not same:
-            raise RefusedError(
-                "retry_is_active",
-                f"this retry already exists as job {saved.id}, but with different secrets; "
-                "cancel that job first",
-            )
-        for warning in warnings if created else ():
-            self._jobs.note(
-                saved, JobEvent(saved.id, event.at, str(EventReason.SCRIPT_NOT_FOUND), warning)
-            )
-        for warning in masking_warnings(values) if created else ():
-            self._jobs.note(
-                saved, JobEvent(saved.id, event.at, str(EventReason.SECRET_NOT_MASKED), warning)
-            )
-            saved = self._jobs.job(saved.id)
+        saved, created = self._insert_or_find(
+            job, event, key, request_hash, sealed_secrets, path_references
+        )
+        if created:
+            saved = self._add_warnings(saved, event.at, script_warnings, secret_values)
         self.principal.audit(
             target=saved.id,
             project=saved.project,
@@ -259,14 +221,87 @@ class SubmissionService(ScopedService):
         if created:
             log_events(event)
         self._wake.set()
-        # The next pass saves this reason, but the submitter may not look again.
+        # The next pass saves why no node fits, but the submitter may not look again.
         if created and unfit is not None:
             saved = replace(saved, reason=str(unfit.reason), message=unfit.message)
         return saved, created
 
+    def _insert_or_find(
+        self,
+        job: Job,
+        event: JobEvent,
+        key: str | None,
+        request_hash: str,
+        sealed_secrets: str | None,
+        path_references: Collection[DataReference],
+    ) -> tuple[Job, bool]:
+        """Insert a job unless an earlier request has. Return the stored one and whether it is new.
+
+        Raises KeyReusedError or RefusedError if that request had other secrets.
+        """
+        limits = None if self.principal.is_admin else self.user_limits
+        try:
+            saved, created = self._store.add_job(
+                job, event, key, request_hash, sealed_secrets, path_references, limits
+            )
+            # The user may have left the project since the key's first use.
+            self.principal.require(saved.project)
+            if created or self._secrets.same(saved.id, sealed_secrets):
+                return saved, created
+        except Locked as error:
+            text = (
+                "an earlier request created this job, but its secrets cannot be compared with "
+                f"yours: {error}"
+            )
+            raise RefusedError("secrets_locked", text) from error
+        except SourceDeletedError as error:
+            raise RefusedError("parent_deleted", f"{error}; submit a new job") from error
+        if key is not None:
+            raise KeyReusedError(
+                f"Idempotency-Key: {key!r} was already used with different secrets; "
+                "use a new key for a new job"
+            )
+        raise RefusedError(
+            "retry_is_active",
+            f"this retry already exists as job {saved.id}, but with different secrets; "
+            "cancel that job first",
+        )
+
+    def _add_warnings(
+        self, job: Job, at: float, script_warnings: list[str], secret_values: Mapping[str, str]
+    ) -> Job:
+        """Add events for a missing script and for secrets too short to mask. Return the job."""
+        for warning in script_warnings:
+            self._jobs.note(job, JobEvent(job.id, at, str(EventReason.SCRIPT_NOT_FOUND), warning))
+        for warning in masking_warnings(secret_values):
+            self._jobs.note(job, JobEvent(job.id, at, str(EventReason.SECRET_NOT_MASKED), warning))
+            job = self._jobs.job(job.id)
+        return job
+
 
 def _describe_origin(origin: Origin) -> str:
     return f"from the checkpoint of step {origin.step} of {origin.source}"
+
+
+def _describe_retry_start(job: Job) -> str:
+    """Return the words that follow "starts" in the first event of a retry."""
+    if job.set_state is not None and job.set_state.started:
+        return "the members that have no result, each from its checkpoint"
+    if job.origin is not None:
+        return _describe_origin(job.origin)
+    if job.spec.restart.resume:
+        return "from the script's own checkpoint, if that job has left one"
+    return "from zero"
+
+
+def _hash_retry_request(job: Job, step: int | None) -> str:
+    """Return a hash by which we recognize a repeated request for this retry."""
+    request = dump_spec(job.spec)
+    # Blank the resources that the server chose, because they change with the nodes.
+    left_open = reopen_resources(job.spec, job.chosen).resources.left_open
+    request["resources"] |= dict.fromkeys(left_open)
+    text = json.dumps(["retry", job.parent, step, request], sort_keys=True)
+    return hashlib.sha256(text.encode()).hexdigest()
 
 
 def new_job(job_id: str, spec: JobSpec, now: float, **facts: Any) -> Job:

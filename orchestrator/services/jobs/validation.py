@@ -63,7 +63,7 @@ class SpecValidator(ScopedService):
         self._bundle_exists = bundle_exists
         self._bundle_url = bundle_url
         self._bundle_files = bundle_files
-        self._closed = closed
+        self._server_folders = closed
         self._ownership = OwnershipService(store.projects)
         self._known_nodes = KnownNodes(store, clock)
 
@@ -83,22 +83,23 @@ class SpecValidator(ScopedService):
         return apply_defaults(spec, self._known_nodes.all() if spec.resources.gpus_per_node else ())
 
     def admit(self, spec: JobSpec, *, new_storage: bool = True) -> JobSpec:
-        """Return the spec with its defaults and project, and with the ids of the jobs whose outputs
-        it reads or that it awaits.
+        """Validate a spec, and return it with its defaults, its project and the ids of other jobs.
 
-        Raises InvalidSpecError, RefusedError ``storage_unusable``.
+        Those are the jobs whose outputs it reads or that it awaits. ``new_storage``: also check its
+        ``checkpoint.storage``. Raises InvalidSpecError, RefusedError ``storage_unusable``.
         """
         if spec.max_cost is not None and spec.study is None:
             self._costs.require_prices()
         spec = admit_job(
-            self.with_defaults(spec), self._store.projects.all(), self._queries, self._closed
+            self.with_defaults(spec),
+            self._store.projects.all(),
+            self._queries,
+            self._server_folders,
         )
-        if (
-            new_storage
-            and spec.checkpoint.storage is not None
-            and (problem := self._stored.unusable(spec.checkpoint.storage))
-        ):
-            raise RefusedError("storage_unusable", problem, "checkpoint.storage")
+        if new_storage and spec.checkpoint.storage is not None:
+            problem = self._stored.unusable(spec.checkpoint.storage)
+            if problem:
+                raise RefusedError("storage_unusable", problem, "checkpoint.storage")
         spec = self._inputs.resolve_inputs(
             with_parents(spec, self._queries), self._queries, self._ownership
         )
@@ -115,16 +116,12 @@ class SpecValidator(ScopedService):
         spec = self.with_defaults(spec)
         if spec.study is None:
             return spec.caveat
-        cost = describe_max_cost(
-            split_secret_values(self.admit(spec))[0],
-            self._known_nodes,
-            self._costs,
-            self._clock.now(),
-        )
+        admitted, _ = split_secret_values(self.admit(spec))
+        cost = describe_max_cost(admitted, self._known_nodes, self._costs, self._clock.now())
         return ". ".join(filter(None, (cost, spec.caveat)))
 
     def check_before_storing(self, spec: JobSpec, files: list[str]) -> None:
-        """Refuse a job whose bundle is not stored yet.
+        """Validate a job before its bundle is stored.
 
         ``files``: the names in that bundle. Raises InvalidSpecError, RefusedError.
         """
@@ -132,19 +129,20 @@ class SpecValidator(ScopedService):
         self.check_script(spec, files)
 
     def check_script(self, spec: JobSpec, files: list[str] | None = None) -> list[str]:
-        """Raise InvalidSpecError if the job's code lacks its script, or return warnings where we do
-        not refuse it.
+        """Check that the job's code contains the script of its command, and return warnings.
 
-        ``files``: the names in ``spec.bundle``, if that is not stored.
+        Raises InvalidSpecError where a missing script deserves more than a warning. ``files``: the
+        names in ``spec.bundle``, if that is not stored yet.
         """
         warnings = []
-        for each in with_compared_specs(self.admit(spec)) if spec.study else [spec]:
-            script = find_script(each)
+        specs = with_compared_specs(self.admit(spec)) if spec.study else [spec]
+        for job_spec in specs:
+            script = find_script(job_spec)
             if script is None:
                 continue
-            is_given = files is not None and each.bundle == spec.bundle
-            known = files if is_given else self._list_code(each)
-            missing = None if known is None else explain_missing(each, script, known)
+            is_given = files is not None and job_spec.bundle == spec.bundle
+            code_files = files if is_given else self._list_code(job_spec)
+            missing = None if code_files is None else explain_missing(job_spec, script, code_files)
             if missing is None:
                 continue
             if missing.refuses:
@@ -159,20 +157,20 @@ class SpecValidator(ScopedService):
         return self._bundle_files(spec.bundle) if self._ownership.may_use(spec.bundle) else None
 
     def starts_from(self, spec: JobSpec, planning: bool = True) -> Origin | None:
-        """Return the checkpoint that ``start_from`` refers to; None if the job starts from zero, or
-        if we are ``planning`` and it is in code that is not uploaded yet. Raises InvalidSpecError,
-        RefusedError ``bundle_not_found``.
+        """Return the checkpoint that ``start_from`` refers to, or None to start from zero.
+
+        While ``planning``, also return None if it is in code that is not uploaded yet. Raises
+        InvalidSpecError, RefusedError ``bundle_not_found``.
         """
-        wanted = spec.start_from
-        if wanted is None:
+        start_from = spec.start_from
+        if start_from is None:
             return None
         projects = self._store.projects.all()
-        project = projects[
-            admit_job(spec, projects, self._queries, self._closed).project or DEFAULT_PROJECT
-        ]
-        if wanted.path is None:
-            return self._origins.named(wanted, project.name)
-        if wanted.in_working_dir:
+        admitted = admit_job(spec, projects, self._queries, self._server_folders)
+        project = projects[admitted.project or DEFAULT_PROJECT]
+        if start_from.path is None:
+            return self._origins.named(start_from, project.name)
+        if start_from.in_working_dir:
             if planning and not (spec.bundle and self._has_bundle(spec.bundle)):
                 return None
             self.check_bundle(spec)
@@ -192,26 +190,18 @@ class SpecValidator(ScopedService):
         # Look again: a job that was deleted since the first check has given no reference.
         for spec in with_compared_specs(job.spec):
             self._inputs.resolve_inputs(spec, self._queries, self._ownership)
-        if (
-            job.origin
-            and not job.origin.job_id
-            and job.spec.start_from
-            and not job.spec.start_from.in_working_dir
-        ):
-            self.starts_from(job.spec)
+        starts_from_path = job.origin is not None and not job.origin.job_id
+        if starts_from_path and job.spec.start_from and not job.spec.start_from.in_working_dir:
+            self.starts_from(job.spec)  # raises if that checkpoint is gone
         return references
 
     def _has_bundle(self, sha256: str) -> bool:
         return self._ownership.may_use(sha256) and self._bundle_exists(sha256)
 
     def check_bundle(self, spec: JobSpec) -> None:
-        """Raise RefusedError ``bundle_not_found`` unless the code is there for the principal to
-        use.
-        """
-        for bundle in (
-            each.bundle
-            for each in with_compared_specs(spec)
-            if each.bundle and not self._has_bundle(each.bundle)
-        ):
-            text = f"{bundle} was not uploaded; PUT /api/v1/bundles/{bundle} first"
-            raise RefusedError("bundle_not_found", text, "bundle")
+        """Raise RefusedError ``bundle_not_found`` unless the principal has the job's code."""
+        for job_spec in with_compared_specs(spec):
+            bundle = job_spec.bundle
+            if bundle and not self._has_bundle(bundle):
+                text = f"{bundle} was not uploaded; PUT /api/v1/bundles/{bundle} first"
+                raise RefusedError("bundle_not_found", text, "bundle")

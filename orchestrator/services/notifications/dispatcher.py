@@ -50,71 +50,76 @@ class NotificationDispatcher:
         self._outbox = outbox
         self._targets = targets
         self._clock = clock
-        self._fence = fence
+        self._get_fence = fence
         self._stopping = threading.Event()
-        self._busy: dict[int | None, Future[None]] = {}  # by target
-        self._setting_saved_with: int | None = None  # a fence
+        self._running_sends: dict[int | None, Future[None]] = {}  # by target
+        self._setting_saved_fence: int | None = None  # each new leader saves its webhook setting
 
     def once(self) -> list[Future[None]]:
         """Start to send to each target that is due, and return these calls.
 
         Raises Unavailable, LeaseLost.
         """
-        fence = self._fence()
+        fence = self._get_fence()
         if fence is None:
             return []
-        if fence != self._setting_saved_with:
-            self._outbox.save_setting(self._setting(), fence)
-            self._setting_saved_with = fence
+        if fence != self._setting_saved_fence:
+            self._outbox.save_setting(self._build_setting_receiver(), fence)
+            self._setting_saved_fence = fence
         self._outbox.distribute(fence)
-        self._busy = {key: call for key, call in self._busy.items() if not call.done()}
-        idle = self._outbox.waiting().keys() - self._busy.keys()
+        self._running_sends = {
+            target_id: call for target_id, call in self._running_sends.items() if not call.done()
+        }
+        waiting_ids = self._outbox.waiting().keys() - self._running_sends.keys()
         now = self._clock.now()
-        due = (
-            [
-                target
-                for target in self._outbox.targets()
-                if target.id in idle and target.health.is_due(now)
-            ]
-            if idle
-            else []
-        )
+        if not waiting_ids:
+            return []
+        due = [
+            target
+            for target in self._outbox.targets()
+            if target.id in waiting_ids and target.health.is_due(now)
+        ]
         for target in due:
-            self._busy[target.id] = start_thread(self._serve, target, fence)
-        return [self._busy[target.id] for target in due]
+            self._running_sends[target.id] = start_thread(self._send_pending, target, fence)
+        return [self._running_sends[target.id] for target in due]
 
     def sending(self) -> AbstractContextManager[None]:
         """Send in threads until the context ends."""
         return background_loop("courier", self._run, self._stopping.set, wait_s=0.0)
 
-    def _setting(self) -> NotificationReceiver | None:
+    def _build_setting_receiver(self) -> NotificationReceiver | None:
+        """Return the target that stands for the server's webhook setting; None if that is unset."""
         url = self._targets.webhook_url
-        return (
-            None
-            if url is None
-            else NotificationReceiver(
-                SETTING, ALL_PROJECTS, SETTING_EVENTS, url_scheme(url), None, self._clock.now()
-            )
+        if url is None:
+            return None
+        return NotificationReceiver(
+            name=SETTING,
+            project=ALL_PROJECTS,
+            events=SETTING_EVENTS,
+            service=url_scheme(url),
+            sealed=None,
+            created_at=self._clock.now(),
         )
 
     def _run(self) -> None:
         while not self._stopping.wait(POLL_S):
-            with self._surviving():
+            with self._pause_after_error():
                 self.once()
 
-    def _serve(self, target: NotificationReceiver, fence: int) -> None:
+    def _send_pending(self, target: NotificationReceiver, fence: int) -> None:
         """Send the target's notifications until one must be repeated."""
-        with self._surviving():
+        with self._pause_after_error():
             digests, repeats = plan_digests(
                 self._outbox.pending(target), target.health.heard, self._clock.now()
             )
             self._outbox.discard(target, repeats, fence)
             for digest in digests:
-                if self._stopping.is_set() or self._fence() != fence:
+                if self._stopping.is_set() or self._get_fence() != fence:
                     return
                 notification = digest.notification
                 now = self._clock.now()
-                if now - max(part.at for part in digest.parts) > GIVE_UP_S:
+                age_s = now - max(part.at for part in digest.parts)
+                if age_s > GIVE_UP_S:
                     cause = (
                         target.health.error
                         if target.health.failures
@@ -138,7 +143,7 @@ class NotificationDispatcher:
                     return
 
     @contextmanager
-    def _surviving(self) -> Iterator[None]:
+    def _pause_after_error(self) -> Iterator[None]:
         """Log an error and pause.
 
         Without the pause, a database that refuses writes would make us repeat a notification every

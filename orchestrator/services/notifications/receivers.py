@@ -30,8 +30,8 @@ from orchestrator.principal import ScopedService
 from workers.system.background import BoundedExecutor
 
 SEND_S = 25.0  # for one notification; the client waits 30 s for the result of a test
-HANGING = 4  # calls to one target
-LOCKED = (
+MAX_CALLS_PER_TARGET = 4  # at a time, including those that hang
+LOCKED_REMEDY = (
     "restart the server with its original key (KEEPSTEP_SECRETS_KEY or secrets.key), "
     "or remove the target and add it again"
 )
@@ -84,17 +84,18 @@ class ReceiverService(ScopedService):
             if url_scheme(url) in WEBHOOKS
             else None
         )
+        values = {"url": url, "secret": secret} if secret else {"url": url}
         try:
-            sealed = self._vault.seal({"url": url} | ({"secret": secret} if secret else {}))
+            sealed = self._vault.seal(values)
         except Locked as error:
             raise Unavailable(f"the URL cannot be encrypted: {error}") from error
         target = NotificationReceiver(
             name,
             project,
-            (),
-            url_scheme(url),
-            sealed,
-            self._clock.now(),
+            events=(),
+            service=url_scheme(url),
+            sealed=sealed,
+            created_at=self._clock.now(),
             created_with=self.principal.token_id,
         )
         target = self._with_events(target, events)
@@ -103,13 +104,13 @@ class ReceiverService(ScopedService):
 
     def change(self, name: str, events: Sequence[str]) -> NotificationReceiver:
         """Replace the events of a target. Raises RefusedError."""
-        target = self._with_events(self._changeable(name), events)
+        target = self._with_events(self._require_changeable(name), events)
         self._outbox.save_events(target)
         return target
 
     def remove(self, name: str) -> None:
         """Remove a target. Raises RefusedError."""
-        self._calls.pop(self._changeable(name).id, None)
+        self._calls.pop(self._require_changeable(name).id, None)
         self._outbox.remove_target(name)
 
     def test(self, name: str) -> DeliveryResult:
@@ -117,7 +118,7 @@ class ReceiverService(ScopedService):
 
         A success ends the pause before the next retry.
         """
-        target = self._one(name)
+        target = self._require_target(name)
         project = None if target.project == ALL_PROJECTS else target.project
         notification = Notification(
             self._clock.now(),
@@ -126,15 +127,15 @@ class ReceiverService(ScopedService):
             project=project,
         )
         result = replace(self.send(target, notification), is_final=False)
-        self._outbox.save_result(target, NotificationDigest(notification), result, None)
+        self._outbox.save_result(target, NotificationDigest(notification), result, fence=None)
         self.principal.audit(detail=result.error or "sent")
         return result
 
     def send(self, target: NotificationReceiver, notification: Notification) -> DeliveryResult:
         """Try once to send a notification, for at most SEND_S."""
         try:
-            url, secret = self._secrets_of(target)
-            self._calls.setdefault(target.id, BoundedExecutor(HANGING)).wait(
+            url, secret = self._read_url_and_secret(target)
+            self._calls.setdefault(target.id, BoundedExecutor(MAX_CALLS_PER_TARGET)).wait(
                 senders.send_notification, notification, url, secret, limit_s=SEND_S
             )
         except senders.DeliveryError as error:
@@ -145,8 +146,9 @@ class ReceiverService(ScopedService):
             )
         return DeliveryResult(self._clock.now())
 
-    def _secrets_of(self, target: NotificationReceiver) -> tuple[str, str | None]:
-        if target.sealed is None:
+    def _read_url_and_secret(self, target: NotificationReceiver) -> tuple[str, str | None]:
+        """Return a target's URL, and its signing secret if it has one. Raises DeliveryError."""
+        if target.sealed is None:  # it stands for the server's setting
             if self.webhook_url is None:
                 raise senders.DeliveryError(
                     "this server lacks KEEPSTEP_WEBHOOK_URL; set it on every server"
@@ -156,11 +158,11 @@ class ReceiverService(ScopedService):
             values = self._vault.open(target.sealed)
         except Locked as error:
             raise senders.DeliveryError(
-                f"its secrets cannot be decrypted: {error}; {LOCKED}"
+                f"its secrets cannot be decrypted: {error}; {LOCKED_REMEDY}"
             ) from None
         return values["url"], values.get("secret")
 
-    def _one(self, name: str) -> NotificationReceiver:
+    def _require_target(self, name: str) -> NotificationReceiver:
         target = next((target for target in self.all() if target.name == name), None)
         if target is None:
             raise NotFoundError(
@@ -169,8 +171,8 @@ class ReceiverService(ScopedService):
         self.principal.audit(project=target.project)
         return target
 
-    def _changeable(self, name: str) -> NotificationReceiver:
-        target = self._one(name)
+    def _require_changeable(self, name: str) -> NotificationReceiver:
+        target = self._require_target(name)
         if name == SETTING:
             raise RefusedError(
                 "target_is_setting",
@@ -182,17 +184,17 @@ class ReceiverService(ScopedService):
     def _with_events(
         self, target: NotificationReceiver, events: Sequence[str]
     ) -> NotificationReceiver:
-        if target.project != ALL_PROJECTS and (
-            never := [event for event in events if event in CLUSTER_EVENTS]
-        ):
+        """Return the target with these events. Raises RefusedError for one that it cannot get."""
+        cluster_events = [event for event in events if event in CLUSTER_EVENTS]
+        if cluster_events and target.project != ALL_PROJECTS:
             raise RefusedError(
                 "bad_target",
-                f"{never[0]} is about the whole cluster; "
+                f"{cluster_events[0]} is about the whole cluster; "
                 "remove it, or use a target for the project *",
                 "events",
             )
-        chosen = tuple(dict.fromkeys(map(str, events)))
+        unique_events = tuple(dict.fromkeys(map(str, events)))
         self.principal.audit(
-            detail=f"service = {target.service}, events = {', '.join(chosen) or 'all'}"
+            detail=f"service = {target.service}, events = {', '.join(unique_events) or 'all'}"
         )
-        return replace(target, events=chosen)
+        return replace(target, events=unique_events)

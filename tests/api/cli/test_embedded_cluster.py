@@ -177,7 +177,7 @@ def test_the_address_stays_until_down_has_outwaited_other_machines(
 def test_no_server_starts_while_down_ends_the_cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     refused: list[str] = []
 
-    def end_cluster(settings: ServerSettings, *options: object) -> tuple[bool, list[Job]]:
+    def end_cluster(settings: ServerSettings, **options: object) -> tuple[bool, list[Job]]:
         with pytest.raises(SettingsError) as error, server_record.hold_state_lock(settings.state_dir):
             pass
         refused.append(str(error.value))

@@ -108,7 +108,7 @@ def test_an_environment_that_is_left_out_brings_no_folders(tmp_path: Path) -> No
 
 
 def test_the_saved_list_of_exclusions_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("keepstep.client.submission.file_selection.WEIGH_S", 0.0)
+    monkeypatch.setattr("keepstep.client.submission.file_selection.MEASURING_LIMIT_S", 0.0)
     fill(tmp_path, _DOT_gitignore="*.bin\nbig\n", big__x="x", **{f"{n:03}__x_DOT_bin": "x" * n for n in range(300)})
     fill(tmp_path, **{f"many__{n}_DOT_bin": "x" * 100 for n in range(300)})
     found = survey_folder(tmp_path)

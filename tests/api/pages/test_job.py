@@ -140,7 +140,7 @@ def test_hanging_storage_costs_only_the_curve(server: Running, monkeypatch: pyte
     job, back, pool = trained(server), threading.Event(), threads.get_metrics_pool(None)
     try:
         for _ in range(2):
-            pool._reserved.submit(back.wait)
+            pool._admin_threads.submit(back.wait)
         assert not missing(page_text(server, job.id), "Running at step 2,000", "The curve is not available")
     finally:
         back.set()

@@ -61,7 +61,7 @@ def test_storage_that_hangs_is_named(server: Running, visitor: Visitor, monkeypa
     logs, pool, back = Logs(server), threads.get_logs_pool(None), threading.Event()
     monkeypatch.setattr("api.pages.routes.log.WAIT_S", 0.5)
     for _ in range(threads.LOG_THREADS):
-        pool._reserved.submit(back.wait, 30)
+        pool._admin_threads.submit(back.wait, 30)
     answer = visitor.get(f"/jobs/{logs.id}/logs")
     back.set()
     assert "storage: no answer within 0.5 s" in answer.text

@@ -124,7 +124,7 @@ def test_failed_logins_are_recorded_but_cannot_fill_the_database(team: Team, mon
     team.browser().sign_in("wrong")
     for _ in range(20):
         team.client("ks_" + "a" * 43).get("/me")
-    assert [(e["user"], e["address"], e["status"]) for e in team.audit()] == [("", "127.0.0.1", 401)] * credentials.EACH
+    assert [(e["user"], e["address"], e["status"]) for e in team.audit()] == [("", "127.0.0.1", 401)] * credentials.MAX_ENTRIES_PER_ADDRESS
 
 
 def test_nothing_changes_unless_the_audit_log_takes_its_entry(team: Team) -> None:

@@ -19,7 +19,7 @@ from keepstep.client.client import Client
 from keepstep.system.cgroups import memory_folder
 from tests.cluster.conftest import KEEPSTEP, SCRIPTS, Job, Server, agent_of, kill, running_for_users, wait_for
 from tests.users import needs_root
-from workers.agent.copy_holder import MEMORY_FACTOR
+from workers.agent.copy_holder import MEMORY_LIMIT_FACTOR
 from workers.system import memory_limits
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, needs_root]
@@ -182,7 +182,7 @@ def test_a_copy_holder_runs_as_the_jobs_user_with_a_memory_limit(site: Server) -
         folder for mark, folder in memory_limits.list_job_cgroups().items() if (holder, mark) in memory_limits.list_cgroup_processes()
     )
     limit = next(file for name in ("memory.max", "memory.limit_in_bytes") if (file := cgroup / name).exists())
-    assert int(limit.read_text()) == MEMORY_FACTOR * 2 * 2**30
+    assert int(limit.read_text()) == MEMORY_LIMIT_FACTOR * 2 * 2**30
     site.post(f"/jobs/{job.id}/cancel", {"force": True}).raise_for_status()
     job.wait()
     assert_nothing_left(job)

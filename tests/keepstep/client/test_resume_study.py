@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from keepstep.frameworks.plain import PlainAdapter
-from keepstep.frameworks.pytorch.loaders.replay import UNKNOWN, warn_state_lost
+from keepstep.frameworks.pytorch.loaders.replay import UNKNOWN_LOADER_WARNING, warn_state_lost
 from keepstep.protocol.rank_config import read_environment
 from keepstep.rank.reporting.fingerprints import LINE_BYTES, fingerprint_state, format_fingerprints, parse_fingerprints
 from keepstep.reasons import EventReason
@@ -133,7 +133,7 @@ def test_warnings_decide_only_if_they_are_certain(capsys: pytest.CaptureFixture[
         return judge_traces(train(0), replace(train(1, fault=""), warnings=(TrialWarning(reason, text),))).verdict
 
     warn_state_lost(Run(read_environment({}), PlainAdapter()), "an average", "Do something")
-    assert [verdict(EventReason.STATE_NOT_SAVED, text) for text in (capsys.readouterr().err, UNKNOWN)] == ["exact"] * 2
+    assert [verdict(EventReason.STATE_NOT_SAVED, text) for text in (capsys.readouterr().err, UNKNOWN_LOADER_WARNING)] == ["exact"] * 2
     assert verdict(EventReason.STATE_NOT_SAVED, "ema is in no part") == verdict(EventReason.LOOP_STARTS_OVER, "") == "differs"
 
 

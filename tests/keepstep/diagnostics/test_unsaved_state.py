@@ -298,8 +298,8 @@ corpus = [Counted([1, 2])] + [Counted() for _ in range(50_000)]
 result = lambda: (len(visits), sorted(set(visits)))
 """
     path = written(tmp_path, setup=script, body="pass")
-    assert execute(shm, path, 20).endswith(f"({5 * object_walk.OF_LONG}, [1, 2, 4, 8, 16])]")
-    assert execute(shm, path, 22, restored=20).endswith(f"({object_walk.OF_LONG}, [22])]")  # not in the first step
+    assert execute(shm, path, 20).endswith(f"({5 * object_walk.ITEMS_OF_LONG_CONTAINER}, [1, 2, 4, 8, 16])]")
+    assert execute(shm, path, 22, restored=20).endswith(f"({object_walk.ITEMS_OF_LONG_CONTAINER}, [22])]")  # not in the first step
 
 
 def test_a_look_keeps_no_tensor_alive(shm: Path) -> None:

@@ -27,7 +27,7 @@ from keepstep.frameworks.plain import PlainAdapter
 from keepstep.frameworks.pytorch.adapter import restore_torch_part
 from keepstep.frameworks.pytorch.loaders.replay import DataPosition
 from keepstep.frameworks.pytorch.state.hyperparameters import TorchHyperparameters
-from keepstep.integrations.trainers.attribute_tracking import FILES, AttributeTracker
+from keepstep.integrations.trainers.attribute_tracking import FILES_KEY, AttributeTracker
 from keepstep.run import Run
 from keepstep.state.tree import StateError
 from tests.keepstep.local_runs import plain_run, resumed_run
@@ -57,7 +57,7 @@ def save_part(shm: Path, state: Any, folder: Path) -> None:
 
 
 def naming(folder: Path, *names: str) -> dict[str, Any]:
-    return {FILES: {"location": {"work": str(folder), "saved": ""}, "changed": {f"{folder}/{name}": True for name in names}}}
+    return {FILES_KEY: {"location": {"work": str(folder), "saved": ""}, "changed": {f"{folder}/{name}": True for name in names}}}
 
 
 def test_an_imported_checkpoint_copies_no_file(shm: Path, tmp_path: Path) -> None:

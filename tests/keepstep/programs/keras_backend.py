@@ -24,7 +24,7 @@ X = np.random.default_rng(0).random((8, 2), np.float32)
 def train(folder, generation, fails_in=None, **parts):
     """Return (the epochs that began, the history and the weights), as in a new process."""
     os.environ.update(KEEPSTEP_CHECKPOINT_DIR=folder, KEEPSTEP_GENERATION=generation, KEEPSTEP_STAGE="one")
-    fallback._fits.clear()
+    fallback._fit_counts.clear()
     keras.utils.set_random_seed(1)
     model, data, epochs = keras.Sequential([keras.layers.Dense(2)]), Batches((X, X), 4), []
     model.compile("adam", "mse")

@@ -7,7 +7,7 @@ import numpy as np
 import tensorflow as tf
 from tensorflow.python.distribute import values
 
-from keepstep.frameworks.tensorflow.adapter import TensorFlowAdapter, _variables
+from keepstep.frameworks.tensorflow.adapter import TensorFlowAdapter, _get_variables_by_path
 
 framework = TensorFlowAdapter("mirrored", 2)
 with framework.strategy.scope():
@@ -15,7 +15,7 @@ with framework.strategy.scope():
     model.compile(optimizer="adam", loss="mse")
 model.fit(tf.random.normal((32, 4)), tf.random.normal((32, 1)), batch_size=8, verbose=0)
 
-expected = {path: variable.numpy() for path, variable in _variables(model).items()}
+expected = {path: variable.numpy() for path, variable in _get_variables_by_path(model).items()}
 asked: list[str] = []
 slow = values.DistributedVariable.numpy
 values.DistributedVariable.numpy = lambda self: asked.append(self.name) or slow(self)

@@ -17,7 +17,7 @@ from orchestrator.core.placement.node_capacity import list_node_capacities
 from orchestrator.core.placement.warm_ups import MOST_PER_PROJECT, MOST_RUNNING, PAUSE_FACTOR, REFRESH_S, RETRY_S, WORKLOADS_PER_NODE
 from orchestrator.core.plan import plan_jobs
 from orchestrator.core.scheduling.pool import NodePool
-from orchestrator.loop.warm_up_pass import LOOK_S, WarmUpPass
+from orchestrator.loop.warm_up_pass import LOOK_INTERVAL_S, WarmUpPass
 from tests.orchestrator.make import NOW, ROOTS, attempt, job, node, seen, spec
 from workers.contract.group_spec import GroupSpec
 from workers.contract.health import HealthReport, Usage, WarmUsage
@@ -57,8 +57,8 @@ class Cluster:
         """Return the warm-ups that have started meanwhile."""
         self.started = []
         report = HealthReport((), "", NOW, Usage(warm_launchers=(WarmUsage("pytorch", True, 300),) * self.launchers))
-        for _ in range(int(seconds / LOOK_S)):
-            self.now += LOOK_S
+        for _ in range(int(seconds / LOOK_INTERVAL_S)):
+            self.now += LOOK_INTERVAL_S
             self.warm_up_pass.run(self.world, {"x": report}, self.now)
             while finish and self._answers:
                 future, answer = self._answers.pop()

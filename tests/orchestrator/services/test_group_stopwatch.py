@@ -6,7 +6,7 @@ import pytest
 
 from orchestrator.core.model.entities import GroupView
 from orchestrator.core.model.states import AttemptState as A
-from orchestrator.services.group_stopwatch import LONGEST_S, GroupStopwatch, RemoteClock
+from orchestrator.services.group_stopwatch import MAX_COUNTED_GAP_S, GroupStopwatch, RemoteClock
 from tests.orchestrator.make import ABSENT, SILENT, UNKNOWN, attempt, seen
 
 KEY = ("job-aaaaaaaaaaaa", 1)
@@ -23,7 +23,7 @@ HOUR = 3600.0
         ([(0, A.ACTIVE, seen()), (2, A.ACTIVE, ABSENT), (5, A.ACTIVE, ABSENT)], 5, 3),
         ([(0, A.ACTIVE, ABSENT), (2, A.ACTIVE, UNKNOWN), (5, A.ACTIVE, ABSENT)], 3, 0),
         ([(0, A.ACTIVE, ABSENT), (2, A.REMOVING, ABSENT), (5, A.REMOVING, ABSENT)], 3, 5),
-        ([(0, A.ENDING, ABSENT), (HOUR, A.ENDING, ABSENT)], LONGEST_S, LONGEST_S),
+        ([(0, A.ENDING, ABSENT), (HOUR, A.ENDING, ABSENT)], MAX_COUNTED_GAP_S, MAX_COUNTED_GAP_S),
     ],
     ids=[
         "a new server", "silence counts", "Ray was away", "asked to end", "gone", "gone, says Ray again", "gone and being removed", "slept",

@@ -140,10 +140,10 @@ def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(checkpoint_commit, "STALL_S", 1.0)
     monkeypatch.setattr(checkpoint_commit, "PROGRESS_CHECK_S", 0.05)
     monkeypatch.setattr(schedule, "RETRY_S", 0.02)
-    monkeypatch.setattr(stored, "_create", _into_a_pipe_where_there_is_one)
+    monkeypatch.setattr(stored, "_create_exclusively", _into_a_pipe_where_there_is_one)
 
 
-def _into_a_pipe_where_there_is_one(part: str, folder: int, create: Callable[[str, int], int] = stored._create) -> int:
+def _into_a_pipe_where_there_is_one(part: str, folder: int, create: Callable[[str, int], int] = stored._create_exclusively) -> int:
     name = part.split(".")[1]
     try:
         return os.open(f"{name}.pipe", os.O_WRONLY, dir_fd=folder)

@@ -21,7 +21,7 @@ from tests.workers.local_agents import led, led_spec
 from workers.logs import capture as logs
 from workers.logs import parts as log_parts
 from workers.logs.capture import TAIL_BYTES, TAIL_LINES, LogPump, log_name
-from workers.logs.retention import CHECK_BYTES, GONE, RetentionSchedule, remove_old_logs
+from workers.logs.retention import CHECK_BYTES, REMOVED_NOTE, RetentionSchedule, remove_old_logs
 from workers.logs.timestamps import RECORD, read_times
 
 Problems = list[tuple[int, str]]
@@ -243,7 +243,7 @@ def test_the_oldest_logs_of_a_rank_go_where_all_take_too_much(tmp_path: Path, be
     for _ in range(2):  # again nothing more goes
         remove_old_logs(tmp_path, [3, 4], len(before))
         left = [(size_of(path), size_of(path.with_name("rank-3.log.1"))) for path in made]
-        expected = [(len(GONE), 0) if n < gone and max(sizes) > len(GONE) else sizes for n, sizes in enumerate(before)]
+        expected = [(len(REMOVED_NOTE), 0) if n < gone and max(sizes) > len(REMOVED_NOTE) else sizes for n, sizes in enumerate(before)]
         assert left == expected
     assert {size_of(path.with_name("rank-4.log")) for path in made} == {7}
 
@@ -261,7 +261,7 @@ def test_times_count_toward_the_size_and_go_with_their_log(tmp_path: Path) -> No
         Path(f"{log}{end}").touch()
         os.truncate(f"{log}{end}", 2 * log_parts.PART_BYTES)
     remove_old_logs(tmp_path, [0], 1)
-    assert [file.read_bytes() for file in log.parent.iterdir()] == [GONE]
+    assert [file.read_bytes() for file in log.parent.iterdir()] == [REMOVED_NOTE]
 
 
 @pytest.mark.slow
@@ -276,10 +276,12 @@ def test_a_launch_makes_room_for_its_logs(tmp_path: Path) -> None:
         async with led(led_spec(tmp_path), "print('new')") as group:
             group.generation = 7
             await group.launch()
-            await group.until(lambda: size_of(logs[1]) == len(GONE) and size_of(tmp_path / log_name(1, 8, 0)) == len("new\n"), look=False)
+            await group.until(
+                lambda: size_of(logs[1]) == len(REMOVED_NOTE) and size_of(tmp_path / log_name(1, 8, 0)) == len("new\n"), look=False
+            )
 
     asyncio.run(run())
-    assert [size_of(path) for path in logs] == [len(GONE)] * 2 + [log_parts.PART_BYTES] * 6
+    assert [size_of(path) for path in logs] == [len(REMOVED_NOTE)] * 2 + [log_parts.PART_BYTES] * 6
     assert (tmp_path / log_name(1, 8, 0)).read_text() == "new\n"
 
 

@@ -28,7 +28,7 @@ def run_to_end(work: Callable[[], None]) -> Future[None]:
 def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> NodeCache:
     monkeypatch.setattr(module, "FREE_SHARE", 0.0)
     monkeypatch.setattr(module, "start_thread", run_to_end)
-    monkeypatch.setattr(module, "_flush", lambda _: True)  # the whole disk would take seconds
+    monkeypatch.setattr(module, "_flush_file_system", lambda _: True)  # the whole disk would take seconds
     return NodeCache(tmp_path / "cache", 2.5 * MB)
 
 
@@ -59,7 +59,7 @@ def test_the_least_recently_used_goes_unless_it_is_in_use(cache: NodeCache) -> N
 
 
 def test_a_full_disk_also_frees_a_folder_that_is_still_being_flushed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "_flush", lambda _: time.sleep(0.2))
+    monkeypatch.setattr(module, "_flush_file_system", lambda _: time.sleep(0.2))
     cache = NodeCache(tmp_path / "cache", 2.5 * MB)
     use(cache, "downloads").close()
     cache.evict_all()
@@ -81,10 +81,10 @@ def test_the_work_of_a_killed_process_is_done_again_or_removed(cache: NodeCache)
 
 @pytest.mark.parametrize("flushed", [True, False])
 def test_after_a_power_failure_only_what_was_on_disk_counts(cache: NodeCache, monkeypatch: pytest.MonkeyPatch, flushed: bool) -> None:
-    monkeypatch.setattr(module, "_flush", lambda _: flushed)
+    monkeypatch.setattr(module, "_flush_file_system", lambda _: flushed)
     use(cache, "a").close()
     before = (cache.root / "a/data").read_bytes()
-    monkeypatch.setattr(module, "_boot", lambda: "the next boot")
+    monkeypatch.setattr(module, "_read_boot_id", lambda: "the next boot")
     use(cache, "a").close()
     assert ((cache.root / "a/data").read_bytes() == before) == flushed
 

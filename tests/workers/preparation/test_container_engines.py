@@ -33,7 +33,7 @@ def test_the_node_hides_no_variable_of_the_image_but_chooses_the_gpus() -> None:
     hidden = {"LANG": "C", "LD_LIBRARY_PATH": ":/lib", "CUDA_HOME": "/cache-of-cuda"}
     assert (
         hidden_variables(
-            passed | hidden, of_image=["LANG", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"], of_job=["DATA"], mounts=["/cache"]
+            passed | hidden, image_names=["LANG", "CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"], job_names=["DATA"], mounts=["/cache"]
         )
         == hidden
     )

@@ -87,7 +87,7 @@ def test_unchanged_blocks_travel_again_only_if_they_are_damaged(pair: Pair, monk
     assert [pair.send(step) // BLOCK for step in (1, 2, 3, 4)] == [8, 8, 0, 0]
     assert pair.list_valid() == [3, 4]
     flip(copy_path(pair.holder, 0, 3), HEADER + BLOCK)
-    monkeypatch.setattr("workers.replication.fetcher.RECHECKED", 1.0)
+    monkeypatch.setattr("workers.replication.fetcher.RECHECKED_SHARE", 1.0)
     assert (pair.send(5) // BLOCK, pair.list_valid()) == (1, [4, 5])
 
 

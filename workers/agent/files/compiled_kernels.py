@@ -26,8 +26,8 @@ from workers.system.background import run_in_thread
 from workers.system.processes import inodes_being_written, list_group_processes
 
 SCAN_S = 5.0
-REST_FACTOR = 20  # a large or ever growing cache gets at most this fraction of the time
-FETCH_S = 20.0  # then the ranks start without the kernels
+PAUSE_FACTOR = 20  # we pause this many times as long as the last copy took, if the cache is large
+FETCH_TIMEOUT_S = 20.0  # then the ranks start without the kernels
 FileStamps = dict[str, tuple[int, int, int]]
 
 
@@ -38,42 +38,44 @@ class CompiledKernels:
         self._context = context
         self._ranks = ranks
         self._closed = False
-        self._seen: FileStamps = {}  # at the last scan
-        self._whole: FileStamps = {}  # files whose writer has certainly finished
-        # Position and content of the last archive.
-        self._stored: tuple[int, FileStamps] | None = None
-        self._prepared = -1  # generation
+        self._stamps_at_last_scan: FileStamps = {}
+        self._finished_files: FileStamps = {}  # files whose writer has certainly finished
+        # The node's position and the files, when we last stored an archive.
+        self._last_archive: tuple[int, FileStamps] | None = None
+        self._prepared_generation = -1
 
     async def prepare(self, generation: int) -> None:
         """Get the cache ready for ranks that are about to start.
 
         It only saves time, so no failure keeps them from starting.
         """
-        if generation > self._prepared:
-            self._prepared = generation
-            if generation > 0 or self._context.spec.attempt > 1:
-                # Storage libraries raise many types, and checkpoints report an outage.
-                with contextlib.suppress(Exception):
-                    await run_in_thread(self._prepare, limit_s=FETCH_S)
+        if generation <= self._prepared_generation:
+            return
+        self._prepared_generation = generation
+        has_job_run_before = generation > 0 or self._context.spec.attempt > 1
+        if has_job_run_before:
+            # Storage libraries raise many types, and checkpoints report an outage.
+            with contextlib.suppress(Exception):
+                await run_in_thread(self._prepare_cache, limit_s=FETCH_TIMEOUT_S)
 
     async def keep(self) -> None:
         """Copy the cache to storage whenever it has changed and come to rest."""
-        took = 0.0
+        took_s = 0.0
         while not self._closed:
-            await asyncio.sleep(max(SCAN_S, REST_FACTOR * took))
+            await asyncio.sleep(max(SCAN_S, PAUSE_FACTOR * took_s))
             began = time.monotonic()
             try:
-                if self._all_run():
-                    await run_in_thread(self._store)
-            except (Changed, InterruptedError):
+                if self._are_all_ranks_running():
+                    await run_in_thread(self._store_if_changed)
+            except (Changed, InterruptedError):  # a file changed meanwhile, or the agent closed
                 pass
             except Exception as error:
-                self._say(
+                self._report_once(
                     "a node cannot copy its compiled kernels to storage, "
                     "so a new node may compile them again",
                     error,
                 )
-            took = time.monotonic() - began
+            took_s = time.monotonic() - began
 
     def close(self) -> None:
         self._closed = True
@@ -82,77 +84,96 @@ class CompiledKernels:
     def _position(self) -> int:
         return self._context.spec.positions[self._context.index]
 
-    def _all_run(self) -> bool:
+    def _are_all_ranks_running(self) -> bool:
         reports = self._ranks.reports()
         return bool(reports) and all(report.ended_at is None for report in reports)
 
-    def _prepare(self) -> None:
+    def _prepare_cache(self) -> None:
+        """Remove native code that may be half-written. On a new node, fetch the job's kernels."""
         tmp = self._context.tmp
-        url = self._context.spec.storage_url
-        found = kernel_cache.scan_kernel_cache(tmp)
-        self._seen = {}
+        cached_files = kernel_cache.scan_kernel_cache(tmp)
+        self._stamps_at_last_scan = {}
         # PyTorch would load what a killed compiler has left, and fail at every start.
-        for path, info in found.items():
-            if path.endswith(kernel_cache.NATIVE) and self._whole.get(path) != file_stamp(info):
+        for path, info in cached_files.items():
+            is_finished = self._finished_files.get(path) == file_stamp(info)
+            if path.endswith(kernel_cache.NATIVE) and not is_finished:
                 folder, name = locate_file(LocalFolder(tmp, tmp), path)
                 folder.remove(name)
-        if (
-            not found
-            and not self._ranks.reports()
-            and (archive := kernel_cache.find_kernel_archive(url, self._position))
-        ):
-            try:
-                kernel_cache.fetch_kernels(tmp, url, archive)
-            except Exception as error:
-                self._say(
-                    "a node cannot get the job's compiled kernels from storage, "
-                    "so it compiles them again",
-                    error,
-                )
-            else:
-                self._whole = {
-                    path: file_stamp(info)
-                    for path, info in kernel_cache.scan_kernel_cache(tmp).items()
-                }
+        is_new_node = not cached_files and not self._ranks.reports()
+        if is_new_node:
+            self._fetch_archive()
 
-    def _store(self) -> None:
+    def _fetch_archive(self) -> None:
+        """Fill the empty cache from storage, if the job has stored kernels there."""
+        tmp = self._context.tmp
+        url = self._context.spec.storage_url
+        archive = kernel_cache.find_kernel_archive(url, self._position)
+        if not archive:
+            return
+        try:
+            kernel_cache.fetch_kernels(tmp, url, archive)
+        except Exception as error:
+            self._report_once(
+                "a node cannot get the job's compiled kernels from storage, "
+                "so it compiles them again",
+                error,
+            )
+        else:
+            self._finished_files = {
+                path: file_stamp(info) for path, info in kernel_cache.scan_kernel_cache(tmp).items()
+            }
+
+    def _store_if_changed(self) -> None:
+        """Store an archive of the cache, if it has changed and all its files are finished.
+
+        A file is finished if it has not changed since the last scan, no process has it open for
+        writing, and no rank has died.
+        """
         ranks = self._ranks
         generation = self._ranks.generation
-        found = kernel_cache.scan_kernel_cache(self._context.tmp)
-        before = self._seen
-        self._seen = {path: file_stamp(info) for path, info in found.items()}
-        resting = {path: now for path, now in self._seen.items() if before.get(path) == now}
-        if resting.items() - self._whole.items():
-            writing = inodes_being_written(list_group_processes(self._context.spec.job_id))
+        cached_files = kernel_cache.scan_kernel_cache(self._context.tmp)
+        previous_stamps = self._stamps_at_last_scan
+        self._stamps_at_last_scan = {path: file_stamp(info) for path, info in cached_files.items()}
+        unchanged = {
+            path: stamp
+            for path, stamp in self._stamps_at_last_scan.items()
+            if previous_stamps.get(path) == stamp
+        }
+        may_be_finished_now = unchanged.items() - self._finished_files.items()
+        if may_be_finished_now:
+            open_inodes = inodes_being_written(list_group_processes(self._context.spec.job_id))
             # A killed writer has closed its file too.
-            if not self._all_run() or ranks.generation != generation:
+            if not self._are_all_ranks_running() or ranks.generation != generation:
                 return
-            # Its launcher has not reported that yet.
+            # A rank may be dying although its launcher has not reported that yet.
             if any(map(is_exiting, ranks.pids().values())):
                 return
-            self._whole |= {
-                path: now for path, now in resting.items() if found[path].st_ino not in writing
+            self._finished_files |= {
+                path: stamp
+                for path, stamp in unchanged.items()
+                if cached_files[path].st_ino not in open_inodes
             }
-        wanted = {path: now for path, now in self._seen.items() if kernel_cache.is_portable(path)}
-        if (
-            wanted
-            and wanted.items() <= self._whole.items()
-            and (self._position, wanted) != self._stored
-        ):
+        portable = {
+            path: stamp
+            for path, stamp in self._stamps_at_last_scan.items()
+            if kernel_cache.is_portable(path)
+        }
+        are_all_finished = portable.items() <= self._finished_files.items()
+        if portable and are_all_finished and (self._position, portable) != self._last_archive:
             kernel_cache.store_kernels(
                 self._context.tmp,
-                {path: found[path] for path in wanted},
+                {path: cached_files[path] for path in portable},
                 self._context.spec.storage_url,
                 self._position,
-                self._tick,
+                self._raise_if_closed,
             )
-            self._stored = self._position, wanted
+            self._last_archive = self._position, portable
 
-    def _tick(self) -> None:
+    def _raise_if_closed(self) -> None:
         if self._closed:
             raise InterruptedError("the agent is closed")
 
-    def _say(self, what: str, error: Exception) -> None:
+    def _report_once(self, what: str, error: Exception) -> None:
         """Record an event once. The text of an error may differ each time."""
         if not any(text.startswith(what) for _, _, text in self._context.notes):
             rank = next(iter(self._context.all_ranks), 0)

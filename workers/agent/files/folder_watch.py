@@ -1,5 +1,4 @@
-"""Notice that something has cleaned a node's folders in /dev/shm or /tmp, such as logind's
-RemoveIPC.
+"""Notices that a cleaner, such as logind's RemoveIPC, has emptied folders in /dev/shm or /tmp.
 
 A removed file lives on while a process has it mapped. So each owner brings its own files back:
 ranks their snapshots, the agent the rest.
@@ -24,16 +23,16 @@ from workers.system.private_files import make_private
 from workers.system.processes import LINKS, USERS_TMP, make_folders, temporary_folder
 from workers.system.unix_users import user_folder
 
-CLEANED = (
+CLEANED_MESSAGE = (
     "Something removed files of this job from {folder} on node {node}, "
     "and perhaps on others. {effect}. "
     "Set RemoveIPC=no in /etc/systemd/logind.conf, and keep cleanup scripts out of that folder"
 )
-REPAIRED = (
+EFFECT_OF_REPAIR = (
     "KeepStep writes its own files again, and running ranks lose no step. "
     "Your script's temporary files may be gone"
 )
-RESTARTED = (
+EFFECT_OF_RESTART = (
     "The job's container cannot see the new folder, so its ranks restart from another node's "
     "memory or from a checkpoint"
 )
@@ -48,10 +47,10 @@ class FolderWatch:
         self._context = context
         self._launcher = launcher
         self._ranks = ranks
-        self._node = node
-        self._files = context.shm_files
+        self._node_label = node
+        self._shm_files = context.shm_files
         self._tmp_root = temporary_folder(context.mark).parent
-        self._held = HeldFolders()
+        self._held_folders = HeldFolders()
         self._reported_at = -math.inf
 
     def create(self) -> None:
@@ -63,14 +62,15 @@ class FolderWatch:
         make_private(self._context.tmp)
 
     def hold(self) -> None:
+        """Keep the job's folders open, which protects them and shows when one is removed."""
         shm = self._context.shm
         tmp = self._context.tmp
-        self._held.hold(
+        self._held_folders.hold(
             shm, shm.parent, tmp, self._tmp_root, user_folder(USERS_TMP), user_folder(LINKS)
         )
 
     def close(self) -> None:
-        self._held.release()
+        self._held_folders.release()
 
     def claim_roots(self) -> None:
         """Make sure that the job's folders in /dev/shm and /tmp are ours.
@@ -81,13 +81,16 @@ class FolderWatch:
         make_private(self._tmp_root)
         if not self._context.storage.is_local:
             make_private(self._context.home.parent)
-        if any(local_path(given.url) is None for given in self._context.spec.inputs):
+        inputs = self._context.spec.inputs
+        has_remote_input = any(local_path(job_input.url) is None for job_input in inputs)
+        if has_remote_input:
             make_private(user_folder(LINKS))
 
     async def guard_roots(self) -> None:
-        """End the ranks before they use files of another user.
+        """Kill the ranks if another user has taken one of the job's folders.
 
-        The next start of the launcher then fails, and names the folder.
+        Otherwise they would use that user's files. The next start of the launcher then fails, and
+        names the folder.
         """
         with contextlib.suppress(OSError):
             try:
@@ -96,17 +99,17 @@ class FolderWatch:
                 await self._launcher.kill()
 
     def find_cleaned(self, *expected: Path) -> Path | None:
-        """Return a folder that is gone, or that lacks files.
+        """Return the folder that is gone or lacks files. Return None if all is in place.
 
-        ``expected``: files in shared memory, besides the ranks' own.
+        ``expected``: files that must be in shared memory, besides the ranks' status pages.
         """
         ranks = self._ranks
-        removed = self._held.list_removed()
+        removed = self._held_folders.list_removed()
         lacks_files = not all(map(os.path.lexists, (*expected, *ranks.list_status_pages())))
         if (
             self._context.shm in removed
             or lacks_files
-            or os.path.lexists(self._files.slots_replaced())
+            or os.path.lexists(self._shm_files.slots_replaced())
         ):
             return self._context.shm
         return self._context.tmp if self._context.tmp in removed else None
@@ -114,22 +117,25 @@ class FolderWatch:
     async def finish_repair(self, folder: Path) -> None:
         """Reconnect the ranks to the new folders, and report it."""
         ranks = self._ranks
+        # A container still sees the removed folder that it has mounted, and not the new one.
         has_lost_mount = (
             self._context.spec.in_container
-            and self._context.shm.parent in self._held.list_removed()
+            and self._context.shm.parent in self._held_folders.list_removed()
         )
+        # Ranks that report no steps can go on without it.
         must_restart = has_lost_mount and (
             not ranks.living or any(report.reports_steps for report in ranks.reports())
         )
         self.hold()
         ranks.link_status_pages()
         with contextlib.suppress(OSError):
-            self._files.slots_replaced().unlink()
-        if time.monotonic() - self._reported_at > ONE_CLEANING_S:
-            text = CLEANED.format(
+            self._shm_files.slots_replaced().unlink()
+        is_new_cleaning = time.monotonic() - self._reported_at > ONE_CLEANING_S
+        if is_new_cleaning:
+            text = CLEANED_MESSAGE.format(
                 folder=folder.parent,
-                node=self._node,
-                effect=RESTARTED if must_restart else REPAIRED,
+                node=self._node_label,
+                effect=EFFECT_OF_RESTART if must_restart else EFFECT_OF_REPAIR,
             )
             self._context.notes.add(0, EventReason.FOLDERS_CLEANED, text)
         self._reported_at = time.monotonic()

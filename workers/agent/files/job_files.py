@@ -34,22 +34,27 @@ from workers.storage.owner import NotMounted
 from workers.system.background import start_thread
 from workers.system.processes import inodes_being_written, list_group_processes
 
-# Between copies while ranks run.
+# The pauses between uploads while ranks run.
 LOGS_S = 2.0
 FILES_S = 5.0
-# Between looks at the script's own checkpoints, and at the files that a restart may overwrite.
+# The pause between checks of the script's checkpoints, and of the files that it may overwrite.
 WATCH_S = 0.5
-WATCH_SHARE = 0.2  # of the time, at most
+WATCH_SHARE = 0.2  # these checks take at most this share of the time
 QUICK_S = 0.1  # the longest that a recovery from KeepStep's state waits for copies
 QUICK_OUTSIDE_S = 1.0  # in addition, if it has to search places outside the job's folder
-STALL_S = 20.0  # without progress, while ranks wait for their restart
+STALL_S = 20.0  # we give up work after this long without progress, if ranks wait for it
 PATIENT_STALL_S = 120.0  # the same when no rank waits
-# Between attempts to store files. If outputs still fail, the ranks have to run again.
+# The pauses between attempts to store files. If outputs still fail, the ranks have to run again.
 STORE_PAUSES_S = (1.0, 4.0, 15.0, 60.0)
 
 
 class JobFileManager:
-    """Prepares the job's files for each generation, and copies them to storage."""
+    """Prepares the job's files for each generation, and copies them to storage.
+
+    With an object store, each node has its own folders, and ``_mirror`` keeps them in step. With a
+    shared disk, there is no mirror. Blocking work takes a ``tick`` callback, which it calls to
+    show progress, and which raises once we have given that work up.
+    """
 
     def __init__(
         self,
@@ -59,206 +64,228 @@ class JobFileManager:
         find_parent_url: Callable[[], str | None],
     ) -> None:
         self._find_parent_url = find_parent_url
-        # Of the newest generation that this node has prepared.
-        self._restart: RestartFiles | None = None
+        # This belongs to the newest generation that this node has prepared.
+        self._restart_files: RestartFiles | None = None
         self._context = context
         self._environment = environment
         self._ranks = ranks
         self._loop = asyncio.get_running_loop()
-        self._logs = ranks.remote_logs
+        self._remote_logs = ranks.remote_logs
         self._home = context.home
-        self._mirror = (
-            FileMirror(context.home, context.spec.storage_url, self._say) if self._logs else None
-        )
+        self._mirror: FileMirror | None = None
+        if self._remote_logs:
+            self._mirror = FileMirror(context.home, context.spec.storage_url, self._report)
         self._tasks: dict[tuple[str, int], asyncio.Task[Any]] = {}  # by kind and generation
         self._attempt = context.spec.attempt
         self._progress_at = 0.0
 
     def start(self) -> None:
         """Begin to copy logs and files regularly, if the storage is an object store."""
-        if self._logs is not None:
-            self._once("logs", 0, partial(self._repeat, LOGS_S, "logs", self._logs.upload))
-            self._once("files", 0, partial(self._repeat, FILES_S, "files", self._push_closed_files))
+        if self._remote_logs is None:
+            return
+        upload_logs = partial(self._upload_forever, LOGS_S, "logs", self._remote_logs.upload)
+        upload_files = partial(self._upload_forever, FILES_S, "files", self._push_closed_files)
+        self._start_task_once("logs", generation=0, work=upload_logs)
+        self._start_task_once("files", generation=0, work=upload_files)
 
     @property
     def copying(self) -> bool:
         """Whether the end or the start of a generation has to wait for files."""
-        # Until the launch that follows.
-        prepares = any(
-            kind == "prepare" and of > self._ranks.generation for kind, of in self._tasks
+        # A preparation counts until its generation is launched, even if its task is done.
+        is_preparing = any(
+            kind == "prepare" and generation > self._ranks.generation
+            for kind, generation in self._tasks
         )
-        return prepares or any(
-            kind == "stop" and not task.done() for (kind, _), task in self._tasks.items()
-        )
+        return is_preparing or self._has_running_task("stop")
 
     @property
     def is_retrying(self) -> bool:
         """Whether the end of the group has to wait for files that storage has refused.
 
-        A restart does not.
+        A restart does not wait for them.
         """
-        return any(kind == "retry" and not task.done() for (kind, _), task in self._tasks.items())
+        return self._has_running_task("retry")
+
+    def _has_running_task(self, wanted_kind: str) -> bool:
+        return any(
+            kind == wanted_kind and not task.done() for (kind, _), task in self._tasks.items()
+        )
 
     @property
     def doubtful_checkpoint(self) -> str | None:
-        restart = self._current_restart
+        """The fingerprint of the script's checkpoint that we resumed from, if it may be torn."""
+        restart = self._current_restart_files
         return restart.watch.doubtful if restart and restart.watch else None
 
     @property
-    def _current_restart(self) -> RestartFiles | None:
-        return (
-            self._restart
-            if self._restart and self._restart.order.generation == self._ranks.generation
-            else None
-        )
+    def _current_restart_files(self) -> RestartFiles | None:
+        restart = self._restart_files
+        if restart and restart.order.generation == self._ranks.generation:
+            return restart
+        return None
 
     def stopped(self, generation: int) -> None:
         """Copy the last files and logs of a generation whose ranks have ended."""
-        self._cancel(
-            lambda kind, of: (
-                kind in ("store", "share", "prepare", "hold", "guard", "watch") and of <= generation
-            )
+        kinds_to_end = ("store", "share", "prepare", "hold", "guard", "watch")
+        self._cancel_tasks(
+            lambda kind, task_generation: kind in kinds_to_end and task_generation <= generation
         )
-        restart = self._current_restart
+        restart = self._current_restart_files
         has_copies = restart and (restart.watch or restart.guard.has_copies)
-        if (
-            self._mirror is not None
-            or (has_copies and self._ranks.all_succeeded)
-            or (restart and restart.has_suspect)
-        ):
-            self._once("stop", generation, self._copy_rest)
+        must_upload = self._mirror is not None
+        must_remove_copies = has_copies and self._ranks.all_succeeded
+        must_return_suspect = restart and restart.has_suspect
+        if must_upload or must_remove_copies or must_return_suspect:
+            self._start_task_once("stop", generation, self._copy_last_files)
 
     async def prepare(self, order: PrepareFiles, wait_s: float) -> tuple[str, ...] | None:
         """Get the script's files ready, once for each generation.
 
-        Return the arguments of ``restart.resume``; None: call again.
+        Return the arguments of ``restart.resume``. Return None if the files are not ready within
+        ``wait_s``, or if the work failed. The caller then calls again.
         """
-        has_work = self._context.spec.restart.resume or (self._is_first and order.generation > 0)
+        must_guard_files = self._is_first_node and order.generation > 0
+        has_work = self._context.spec.restart.resume or must_guard_files
         if self._mirror is None and not has_work:
             return ()
-        task = self._once("prepare", order.generation, partial(self._prepare, order))
+        task = self._start_task_once("prepare", order.generation, partial(self._prepare, order))
         await asyncio.wait([task], timeout=wait_s)
         if not task.done():
             return None
         arguments: tuple[str, ...] | None = None if task.cancelled() else task.result()
-        if arguments is None:
+        if arguments is None:  # let the next call start over
             self._tasks.pop(("prepare", order.generation), None)
         return arguments
 
     @property
-    def _is_first(self) -> bool:
+    def _is_first_node(self) -> bool:
         return self._context.index == self._context.spec.active_indexes[0]
 
     async def _prepare(self, order: PrepareFiles) -> tuple[str, ...] | None:
-        self._cancel(lambda kind, of: kind == "retry")  # the next generation copies what is left
-        if self._mirror is not None and not await self._pull(self._mirror, order.generation):
+        """Do the work of ``prepare``. Return None if the ranks must not start yet."""
+        # The next generation copies what is left.
+        self._cancel_tasks(lambda kind, _generation: kind == "retry")
+        if self._mirror is not None and not await self._pull_files(self._mirror, order.generation):
             return None
-        restart = RestartFiles(self._context, self._environment, self._ranks, order, self._say)
-        if self._is_first and not await self._choose_checkpoint(restart):
+        restart = RestartFiles(self._context, self._environment, self._ranks, order, self._report)
+        if self._is_first_node and not await self._choose_checkpoint(restart):
             return None
-        self._restart = restart
-        if self._mirror is not None and self._is_first:
-            await self._try_keeping(restart.mark_start, STALL_S)
-        if order.generation > 0 and (self._is_first or self._mirror is not None):
+        self._restart_files = restart
+        if self._mirror is not None and self._is_first_node:
+            await self._try_keeping_copies(restart.mark_start, STALL_S)
+        # On a shared disk, the first node guards the files of all nodes.
+        guards_files = self._is_first_node or self._mirror is not None
+        if order.generation > 0 and guards_files:
             await self._wait_for_copies(restart)
         if restart.watch or restart.shares_checkpoints:
-            look = restart.follow_saves if restart.watch else restart.publish_open_files
-            writing = partial(self._list_busy, order.generation)
-            self._once(
-                "watch",
-                order.generation,
-                partial(self._keep_looking, lambda tick: look(writing, tick)),
-            )
+            self._start_watching_saves(restart)
         return restart.arguments
 
+    def _start_watching_saves(self, restart: RestartFiles) -> None:
+        """Follow the script's saves, or tell the node that does which files we are writing."""
+        generation = restart.order.generation
+        check = restart.follow_saves if restart.watch else restart.publish_open_files
+        list_open_inodes = partial(self._list_open_inodes, generation)
+        check_forever = partial(self._check_forever, lambda tick: check(list_open_inodes, tick))
+        self._start_task_once("watch", generation, check_forever)
+
     async def _wait_for_copies(self, restart: RestartFiles) -> None:
+        """Begin to copy the files that new ranks may overwrite, and wait until they may start.
+
+        Ranks that restore a state from KeepStep wait only briefly.
+        """
         may_start = asyncio.Event()
-        self._once("hold", restart.order.generation, partial(self._hold, restart, may_start))
+        copy_files = partial(self._copy_endangered_files, restart, may_start)
+        self._start_task_once("hold", restart.order.generation, copy_files)
+        timeout_s = QUICK_S if restart.order.has_state else None
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(may_start.wait(), QUICK_S if restart.order.has_state else None)
+            await asyncio.wait_for(may_start.wait(), timeout_s)
         if restart.has_places:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(may_start.wait(), QUICK_OUTSIDE_S)
 
     async def _choose_checkpoint(self, restart: RestartFiles) -> bool:
-        """Return whether the ranks may start. An error must not make them start over."""
+        """Choose the script's checkpoint to resume from, and return whether the ranks may start.
+
+        After an error they must wait, because they would otherwise start over.
+        """
         spec = self._context.spec
         if spec.restart.resume is None:
             return True
         if not restart.order.uses_own_checkpoint:
-            await self._try_keeping(partial(restart.skip_checkpoint, spec.restart.resume), STALL_S)
+            await self._try_keeping_copies(
+                partial(restart.skip_checkpoint, spec.restart.resume), STALL_S
+            )
             return True
         try:
-            await self._watched(
+            await self._run_until_stalled(
                 partial(restart.choose_checkpoint, spec.restart.resume, self._find_parent_url),
                 PATIENT_STALL_S,
             )
-            # The other nodes need what was put back.
+            # The choice may have put a backup back in place, and the other nodes need it too.
             if self._mirror is not None and len(spec.nodes) > 1:
-                await self._watched(
+                await self._run_until_stalled(
                     partial(self._mirror.push, (self._attempt, restart.order.generation)),
                     PATIENT_STALL_S,
                 )
         except Exception as error:
-            self._say(
+            self._report(
                 "the ranks wait, because KeepStep cannot prepare the checkpoint of "
                 f"restart.resume.when: {_summarize_error(error)}"
             )
             return False
         return True
 
-    async def _hold(self, restart: RestartFiles, may_start: asyncio.Event) -> None:
+    async def _copy_endangered_files(self, restart: RestartFiles, may_start: asyncio.Event) -> None:
+        """Copy the files that new ranks may overwrite, then keep checking whether they do.
+
+        Sets ``may_start`` as soon as the ranks need not wait any longer.
+        """
         generation = restart.order.generation
-        await self._try_keeping(
-            partial(restart.hold, partial(self._loop.call_soon_threadsafe, may_start.set)),
-            PATIENT_STALL_S,
-        )
+        let_ranks_start = partial(self._loop.call_soon_threadsafe, may_start.set)
+        await self._try_keeping_copies(partial(restart.hold, let_ranks_start), PATIENT_STALL_S)
         may_start.set()
         if restart.guard.has_copies:
-            self._once(
-                "guard", generation, partial(self._keep_looking, restart.guard.keep_overwritten)
-            )
+            check_forever = partial(self._check_forever, restart.guard.keep_overwritten)
+            self._start_task_once("guard", generation, check_forever)
 
-    async def _keep_looking(self, work: Callable[[TickCallback], object]) -> None:
+    async def _check_forever(self, work: Callable[[TickCallback], object]) -> None:
+        """Repeat a check of the script's files. The longer it takes, the longer we pause."""
         took_s = 0.0
         while True:
             await asyncio.sleep(max(WATCH_S, took_s / WATCH_SHARE))
             started = time.monotonic()
-            await self._try_keeping(work, None)
+            await self._try_keeping_copies(work, stall_s=None)
             took_s = time.monotonic() - started
 
-    async def _try_keeping(
+    async def _try_keeping_copies(
         self, work: Callable[[TickCallback], object], stall_s: float | None
     ) -> None:
+        """Run work that protects the script's files. If it fails, only warn the user."""
         try:
-            await self._watched(work, stall_s)
+            await self._run_until_stalled(work, stall_s)
         except NotMounted:  # so the script cannot overwrite anything either
             pass
         except Exception as error:
-            self._say(
+            self._report(
                 "KeepStep cannot keep copies of the script's files, "
                 f"so they are lost if it overwrites them: {_summarize_error(error)}"
             )
 
     async def share(self, generation: int) -> OutputsResult:
-        """Copy the files of ranks that have succeeded to storage, where the node that stores the
-        outputs finds them.
-        """
+        """Upload the files of ranks that have succeeded, for the node that stores the outputs."""
         mirror = self._mirror
         if mirror is None:
             return OutputsResult(generation)
 
         def work(tick: TickCallback) -> None:
             unfinished = mirror.push((self._attempt, generation), tick)
-            for path in (
-                path
-                for output in list_outputs(self._context.spec, self._home).values()
-                for path, _ in output.files.values()
-            ):
-                if path in unfinished:
-                    raise Changed(f"{path} changed while it was copied")
+            for output in list_outputs(self._context.spec, self._home).values():
+                for path, _ in output.files.values():
+                    if path in unfinished:
+                        raise Changed(f"{path} changed while it was copied")
 
-        return await self._result("share", generation, work)
+        return await self._run_outputs_task("share", generation, work)
 
     async def store(self, generation: int) -> OutputsResult:
         """Store the job's outputs, after every node has done ``share``."""
@@ -278,70 +305,71 @@ class JobFileManager:
                     "they are pipes, or links that are broken, circular, "
                     "or lead out of the job's folders"
                 )
-                self._say(
+                self._report(
                     f"the outputs lack {format_file_names(left_out)}, because {why}. "
                     "Let the script copy what you need"
                 )
 
-        return await self._result("store", generation, work)
+        return await self._run_outputs_task("store", generation, work)
 
     def close(self) -> None:
-        self._cancel(lambda kind, of: True)
+        self._cancel_tasks(lambda _kind, _generation: True)
 
     async def settle(self, limit_s: float) -> None:
-        """After ``close``, try to store the last output of the ranks, and to remove the copies that
-        were not needed.
+        """After ``close``, remove the copies that were not needed, and upload the last logs.
+
+        Each of the two may take ``limit_s``.
         """
-        if self._restart and self._restart.guard.has_copies:
+        if self._restart_files and self._restart_files.guard.has_copies:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(
-                    self._try_keeping(self._restart.guard.release, limit_s), limit_s
+                    self._try_keeping_copies(self._restart_files.guard.release, limit_s), limit_s
                 )
-        if self._logs is not None:
+        if self._remote_logs is not None:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._try("logs", self._upload_last_logs, limit_s), limit_s)
+                await asyncio.wait_for(
+                    self._try_upload("logs", self._upload_last_logs, limit_s), limit_s
+                )
 
-    async def _result(
+    async def _run_outputs_task(
         self, kind: str, generation: int, work: Callable[[TickCallback], object]
     ) -> OutputsResult:
-        async def attempts() -> OutputsResult:
+        """Run ``work`` with retries, and return its outcome. A repeated call joins the first."""
+
+        async def run_and_assign_blame() -> OutputsResult:
             try:
-                await self._retried(work)
+                await self._run_with_retries(work)
             except BadOutputError as error:
-                return OutputsResult(
-                    generation, self._context.mask.text(str(error)), FailureClass.USER
-                )
+                problem = self._context.mask.text(str(error))
+                return OutputsResult(generation, problem, FailureClass.USER)
             except Exception as error:  # storage libraries raise many types
-                blame = (
-                    FailureClass.DISK_FULL
-                    if isinstance(error, StorageFull)
-                    else FailureClass.INFRASTRUCTURE
-                )
-                return OutputsResult(
-                    generation, self._context.mask.text(_describe_error(error)), blame
-                )
+                problem = self._context.mask.text(_describe_error(error))
+                if isinstance(error, StorageFull):
+                    return OutputsResult(generation, problem, FailureClass.DISK_FULL)
+                return OutputsResult(generation, problem, FailureClass.INFRASTRUCTURE)
             return OutputsResult(generation)
 
-        task = self._once(kind, generation, attempts)
-        await asyncio.wait([task])  # it goes on if the coordinator dies
-        return (
-            OutputsResult(generation, "the ranks were stopped")
-            if task.cancelled()
-            else task.result()
+        task: asyncio.Task[OutputsResult] = self._start_task_once(
+            kind, generation, run_and_assign_blame
         )
+        await asyncio.wait([task])  # unlike a plain await, this lets it go on if the caller dies
+        if task.cancelled():
+            return OutputsResult(generation, "the ranks were stopped")
+        return task.result()
 
-    async def _retried(
+    async def _run_with_retries(
         self, work: Callable[[TickCallback], object], *, outlasts_outage: bool = True
     ) -> None:
-        """Try ``work`` again after each of STORE_PAUSES_S, then raise its error.
+        """Run ``work``. Try again after each of STORE_PAUSES_S, then raise its error.
 
-        ``outlasts_outage``: tries in an outage don't count.
+        With ``outlasts_outage``, a try that fails in an outage of storage does not count. We then
+        wait until storage is back.
         """
         pauses = list(STORE_PAUSES_S)
         probe = self._context.storage.writing
         while True:
             try:
-                return await self._watched(work, PATIENT_STALL_S)
+                return await self._run_until_stalled(work, PATIENT_STALL_S)
             except Exception as error:
                 if outlasts_outage and not await probe.passes():
                     await probe.wait_until_passed()
@@ -350,118 +378,125 @@ class JobFileManager:
                 else:
                     await asyncio.sleep(pauses.pop(0))
 
-    async def _pull(self, mirror: FileMirror, generation: int) -> bool:
-        """A node that ran the last generation has its own files, so it may restart without storage.
+    async def _pull_files(self, mirror: FileMirror, generation: int) -> bool:
+        """Get the job's newest files from storage, and return whether the ranks may start.
 
-        Any other one must wait.
+        A node that ran the last generation has its own files, so it may restart without storage.
+        Any other node must wait.
         """
-        has_run = bool(self._ranks.reports()) and self._ranks.generation == generation - 1
+        ran_last_generation = (
+            bool(self._ranks.reports()) and self._ranks.generation == generation - 1
+        )
         try:
-            if (
-                self._context.spec.inherits
-                and generation == self._context.spec.first_generation
-                and mirror.is_new
-            ):
-                self._say(FILES_LOST, EventReason.WORK_SKIPPED)
-            await self._watched(
+            spec = self._context.spec
+            resumes_lost_attempt = spec.inherits and generation == spec.first_generation
+            if resumes_lost_attempt and mirror.is_new:  # that attempt's folders are not here
+                self._report(FILES_LOST, EventReason.WORK_SKIPPED)
+            await self._run_until_stalled(
                 partial(mirror.begin, (self._attempt, generation)),
-                STALL_S if has_run else PATIENT_STALL_S,
+                STALL_S if ran_last_generation else PATIENT_STALL_S,
             )
         except Exception as error:
-            then = (
+            effect = (
                 "its ranks restart with the files that it has"
-                if has_run
+                if ran_last_generation
                 else "its ranks wait for them"
             )
-            self._say(
-                f"a node cannot get the job's files from storage, so {then}: "
+            self._report(
+                f"a node cannot get the job's files from storage, so {effect}: "
                 f"{_describe_error(error)}"
             )
-            return has_run
+            return ran_last_generation
         return True
 
-    async def _copy_rest(self) -> None:
-        restart = self._current_restart
+    async def _copy_last_files(self) -> None:
+        """After the ranks have ended, finish guarding their files, and upload what is left."""
+        restart = self._current_restart_files
         if restart:
-            await self._try_keeping(restart.finish, STALL_S)
+            await self._try_keeping_copies(restart.finish, STALL_S)
         if self._mirror is None:
             return
-        last = (self._attempt, self._ranks.generation) if self._ranks.reports() else None
-        push = partial(self._mirror.push, last, killed=not self._ranks.all_succeeded)
-        if not all(
-            await asyncio.gather(
-                self._try("files", push, STALL_S),
-                self._try("logs", self._upload_last_logs, STALL_S),
-            )
-        ):
-            self._once("retry", self._ranks.generation, partial(self._retry_rest, push))
+        # Without reports, an earlier agent ran the ranks, and the mirror knows their generation.
+        written_by = (self._attempt, self._ranks.generation) if self._ranks.reports() else None
+        push = partial(self._mirror.push, written_by, killed=not self._ranks.all_succeeded)
+        successes = await asyncio.gather(
+            self._try_upload("files", push, STALL_S),
+            self._try_upload("logs", self._upload_last_logs, STALL_S),
+        )
+        if not all(successes):
+            retry = partial(self._retry_last_uploads, push)
+            self._start_task_once("retry", self._ranks.generation, retry)
 
-    async def _retry_rest(self, push: Callable[[TickCallback], object]) -> None:
-        """The script's files may be its only state.
+    async def _retry_last_uploads(self, push: Callable[[TickCallback], object]) -> None:
+        """Try again to upload the last files and logs.
 
-        Logs are not worth keeping GPUs through a long outage.
+        The script's files may be its only state, so we wait for the end of an outage. Logs are
+        not worth keeping GPUs for that long.
         """
-        logs = self._retried(self._upload_last_logs, outlasts_outage=False)
-        # The first error was reported.
-        await asyncio.gather(self._retried(push), logs, return_exceptions=True)
+        logs = self._run_with_retries(self._upload_last_logs, outlasts_outage=False)
+        # We ignore further errors, because the user has already seen the first one.
+        await asyncio.gather(self._run_with_retries(push), logs, return_exceptions=True)
 
     def _upload_last_logs(self, tick: TickCallback) -> None:
-        assert self._logs is not None
+        assert self._remote_logs is not None
         self._ranks.settle()
-        self._logs.upload(tick)
+        self._remote_logs.upload(tick)
 
     def _push_closed_files(self, tick: TickCallback) -> None:
+        """While ranks run, upload the changed files that no process is writing."""
         generation = self._ranks.generation
-        if (
-            self._mirror is not None
-            and self._ranks.reports()
-            and ("stop", generation) not in self._tasks
-        ):
-            self._mirror.push(
-                (self._attempt, generation), tick, partial(self._list_busy, generation)
-            )
+        if self._mirror is None or not self._ranks.reports():
+            return
+        if ("stop", generation) in self._tasks:  # that task uploads the rest
+            return
+        list_open_inodes = partial(self._list_open_inodes, generation)
+        self._mirror.push((self._attempt, generation), tick, list_open_inodes)
 
-    def _list_busy(self, generation: int) -> dict[int, Path] | None:
-        """Return the inodes that are being written.
+    def _list_open_inodes(self, generation: int) -> dict[int, Path] | None:
+        """Return the files that the job's processes have open for writing, by inode.
 
-        A killed rank closes its files too, so return None unless all ranks are still there.
+        A killed rank closes its files too, although they are not finished. So return None unless
+        each training rank of ``generation`` still runs, or has succeeded.
         """
         ranks = self._ranks
         inodes = inodes_being_written(list_group_processes(self._context.spec.job_id))
-        needed = {r.pid for r in ranks.reports() if r.exit_code != 0 and not r.serves}
-        return (
-            inodes
-            if ranks.generation == generation
-            and needed <= set(list_group_processes(self._context.spec.job_id))
-            else None
-        )
+        expected_pids = {
+            report.pid for report in ranks.reports() if report.exit_code != 0 and not report.serves
+        }
+        if ranks.generation != generation:
+            return None
+        living_pids = set(list_group_processes(self._context.spec.job_id))
+        return inodes if expected_pids <= living_pids else None
 
-    async def _repeat(
+    async def _upload_forever(
         self, pause_s: float, what: str, work: Callable[[TickCallback], object]
     ) -> None:
         while True:
             await asyncio.sleep(pause_s)
             # No limit, or threads would pile up behind one that hangs.
-            await self._try(what, work, None)
+            await self._try_upload(what, work, stall_s=None)
 
-    async def _try(
+    async def _try_upload(
         self, what: str, work: Callable[[TickCallback], object], stall_s: float | None
     ) -> bool:
+        """Run an upload, and return whether it succeeded. ``what`` names it in the warning."""
         try:
-            await self._watched(work, stall_s)
+            await self._run_until_stalled(work, stall_s)
         except Exception as error:
-            self._say(
+            self._report(
                 f"a node cannot copy its newest {what} to storage. "
                 f"They are lost if the job leaves the node: {_describe_error(error)}"
             )
             return False
         return True
 
-    async def _watched(self, work: Callable[[TickCallback], object], stall_s: float | None) -> None:
-        """Run ``work`` in a thread.
+    async def _run_until_stalled(
+        self, work: Callable[[TickCallback], object], stall_s: float | None
+    ) -> None:
+        """Run ``work`` in a thread, and wait for it.
 
-        Raises TimeoutError after ``stall_s`` in which no work made progress; one may wait for
-        another.
+        Raises TimeoutError after ``stall_s`` without progress. The progress of any work counts,
+        because one may wait for another.
         """
         abandoned = False
         started = time.monotonic()
@@ -478,11 +513,12 @@ class JobFileManager:
 
         call = asyncio.wrap_future(start_thread(work_if_mounted))
         try:
-            while not (await asyncio.wait([call], timeout=1.0))[0]:
-                if (
-                    stall_s is not None
-                    and time.monotonic() - max(started, self._progress_at) > stall_s
-                ):
+            while True:
+                done, _ = await asyncio.wait([call], timeout=1.0)
+                if done:
+                    break
+                idle_s = time.monotonic() - max(started, self._progress_at)
+                if stall_s is not None and idle_s > stall_s:
                     raise TimeoutError(
                         f"{self._context.spec.storage_url} moved no data for {stall_s:g} s"
                     )
@@ -491,19 +527,22 @@ class JobFileManager:
             abandoned = True
             call.cancel()
 
-    def _once(
+    def _start_task_once(
         self, kind: str, generation: int, work: Callable[[], Coroutine[Any, Any, Any]]
     ) -> asyncio.Task[Any]:
+        """Return the task of this kind and generation. Start it first if there is none yet."""
         if (kind, generation) not in self._tasks:
-            task = self._tasks[kind, generation] = asyncio.create_task(work())
+            task = asyncio.create_task(work())
+            self._tasks[kind, generation] = task
             task.add_done_callback(lambda _: self._context.notify_change())
         return self._tasks[kind, generation]
 
-    def _cancel(self, matches: Callable[[str, int], bool]) -> None:
+    def _cancel_tasks(self, matches: Callable[[str, int], bool]) -> None:
+        """Cancel and forget the tasks for which ``matches(kind, generation)`` is true."""
         for key in [key for key in self._tasks if matches(*key)]:
             self._tasks.pop(key).cancel()
 
-    def _say(self, text: str, reason: EventReason = EventReason.RECORD_INCOMPLETE) -> None:
+    def _report(self, text: str, reason: EventReason = EventReason.RECORD_INCOMPLETE) -> None:
         """Record an event once. Works from any thread."""
         # The job chooses the names of its files.
         text = text.encode(errors="backslashreplace").decode()
@@ -513,12 +552,13 @@ class JobFileManager:
 
 
 def _summarize_error(error: Exception) -> str:
-    """Leave out temporary names, which would make each try a new event."""
+    """Describe an error without temporary names, which would make each try a new event."""
     return re.sub(r"[0-9a-f]{32}|(?<=/fd/)\d+", "*", _describe_error(error))
 
 
 def _describe_error(error: Exception) -> str:
-    """Leave out the address that S3 clients add: it differs for each object, and each new text
-    would be a new event.
+    """Describe an error without the address that S3 clients add.
+
+    It differs for each object, and each new text would be a new event.
     """
     return f"{type(error).__name__}: " + str(error).partition(': "http')[0]

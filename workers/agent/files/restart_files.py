@@ -1,5 +1,6 @@
-"""What an agent does with the script's own files around one generation: it chooses the checkpoint,
-and guards against overwrites.
+"""What an agent does with the script's own files around one generation.
+
+It chooses the checkpoint that the script resumes from, and guards its files against overwrites.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class RestartFiles:
         self._context = context
         self._environment = environment
         self._ranks = ranks
-        self._say = say
+        self._report = say
         self._spec = context.spec
         self.order = order
         self._files = ScriptFiles(context.home, reaches_outside=not context.spec.in_container)
@@ -66,26 +67,28 @@ class RestartFiles:
         )
         self.watch: CheckpointWatch | None = None
         self.arguments: tuple[str, ...] = ()
-        self._watching = threading.Lock()
-        self._series: str | None = None  # of the checkpoint from which the script starts
-        self.has_places = True  # outside the job's folder; also until we know
+        self._watch_lock = threading.Lock()
+        # The name of the checkpoint from which the script starts, without its numbers.
+        self._resumed_series: str | None = None
+        # Whether the job may write outside its folder. We assume so until ``hold`` has looked.
+        self.has_places = True
 
     @property
     def shares_checkpoints(self) -> bool:
         """Whether several nodes may write the matches of ``restart.resume.when`` to one disk."""
         resume = self._spec.restart.resume
-        return (
-            resume is not None
-            and len(self._spec.nodes) > 1
-            and (bool(local_path(self._spec.storage_url)) or resume.when.startswith("/"))
-        )
+        if resume is None or len(self._spec.nodes) <= 1:
+            return False
+        has_shared_disk = bool(local_path(self._spec.storage_url))
+        is_absolute_path = resume.when.startswith("/")
+        return has_shared_disk or is_absolute_path
 
     @cached_property
     def _open_files(self) -> OpenFileLists:
         return OpenFileLists(self._spec.storage_url, self.order.generation)
 
     def mark_start(self, tick: TickCallback) -> None:
-        """Let later nodes know which files outside are older than the job."""
+        """Record when the job began, so that later nodes know which outside files are older."""
         if self._files.stat(STARTED) is None:
             self._files.write(STARTED, [], self._files.read_start_ns(), durable=False)
 
@@ -93,20 +96,22 @@ class RestartFiles:
         self, resume: ResumePolicy, find_parent_url: Callable[[], str | None], tick: TickCallback
     ) -> None:
         """Choose the script's checkpoint, set ``arguments`` for it, and follow later saves."""
-        own = ScriptCheckpoints(self._files, resume.when, self._say)
-        if not own.record.has_started and (parent_url := find_parent_url()):
-            self._inherit(own, parent_url, tick)
-        choice = own.prepare(self.order.generation, self.order.rejected, tick)
-        self._start_watch(own, choice)
+        checkpoints = ScriptCheckpoints(self._files, resume.when, self._report)
+        # A retry begins with the newest checkpoint of the job that it retries, its parent.
+        if not checkpoints.record.has_started and (parent_url := find_parent_url()):
+            self._inherit_checkpoint(checkpoints, parent_url, tick)
+        choice = checkpoints.prepare(self.order.generation, self.order.rejected, tick)
+        self._start_watch(checkpoints, choice)
         if choice.checkpoint is None:
             text = (
                 "starts without restart.resume.args, because no whole checkpoint matches "
                 f"{resume.when}"
             )
         else:
-            self._series = name_series(choice.checkpoint.name)
+            self._resumed_series = name_series(choice.checkpoint.name)
             self.arguments = tuple(
-                word.replace("{newest}", own.format_path(choice.checkpoint)) for word in resume.args
+                word.replace("{newest}", checkpoints.format_path(choice.checkpoint))
+                for word in resume.args
             )
             text = (
                 f"starts from the script's checkpoint {choice.checkpoint.path}, "
@@ -117,46 +122,60 @@ class RestartFiles:
                     ". A training with snapshots gets its state from KeepStep, "
                     "so don't load that checkpoint after `run.restore`"
                 )
-        self._say(f"generation {self.order.generation} {text}", EventReason.RESTORING)
+        self._report(f"generation {self.order.generation} {text}", EventReason.RESTORING)
 
     def skip_checkpoint(self, resume: ResumePolicy, tick: TickCallback) -> None:
-        """Only follow the saves, in case a later training has no snapshots."""
-        own = ScriptCheckpoints(self._files, resume.when, self._say)
+        """Start without the script's checkpoint, because the ranks restore a snapshot.
+
+        We still follow the script's saves, in case a later training has no snapshots.
+        """
+        checkpoints = ScriptCheckpoints(self._files, resume.when, self._report)
         # Or a later start of a retry would fetch its parent's older checkpoint.
-        own.save(replace(own.record, has_started=True))
-        self._start_watch(own, ResumeChoice())
+        checkpoints.save(replace(checkpoints.record, has_started=True))
+        self._start_watch(checkpoints, ResumeChoice())
         text = (
             "starts without restart.resume.args, because each of its trainings so far has had "
             "snapshots"
         )
-        self._say(f"generation {self.order.generation} {text}", EventReason.RESTORING)
+        self._report(f"generation {self.order.generation} {text}", EventReason.RESTORING)
 
-    def _start_watch(self, own: ScriptCheckpoints, choice: ResumeChoice) -> None:
-        sees_all = len(self._spec.nodes) == 1 or self.shares_checkpoints
+    def _start_watch(self, checkpoints: ScriptCheckpoints, choice: ResumeChoice) -> None:
+        sees_all_files = len(self._spec.nodes) == 1 or self.shares_checkpoints
         other_nodes = self._open_files if self.shares_checkpoints else None
-        self.watch = CheckpointWatch(own, choice, self._spec.restart.keep_gb, sees_all, other_nodes)
+        self.watch = CheckpointWatch(
+            checkpoints, choice, self._spec.restart.keep_gb, sees_all_files, other_nodes
+        )
 
-    def _inherit(self, own: ScriptCheckpoints, parent_url: str, tick: TickCallback) -> None:
-        with self._open_parent(parent_url, own.when, tick) as home:
+    def _inherit_checkpoint(
+        self, checkpoints: ScriptCheckpoints, parent_url: str, tick: TickCallback
+    ) -> None:
+        """Copy the newest whole checkpoint of the job that this one retries."""
+        with self._open_parent_folder(parent_url, checkpoints.when, tick) as home:
             parent = ScriptCheckpoints(
-                ScriptFiles(home, reaches_outside=not self._spec.in_container), own.when, self._say
+                ScriptFiles(home, reaches_outside=not self._spec.in_container),
+                checkpoints.when,
+                self._report,
             )
-            copied = own.inherit(parent, tick)
+            copied = checkpoints.inherit(parent, tick)
             if copied:
-                self._say(
+                self._report(
                     f"KeepStep copied {copied.path} from {parent_url.rpartition('/')[2]}",
                     EventReason.RESTORING,
                 )
 
     @contextlib.contextmanager
-    def _open_parent(self, url: str, when: str, tick: TickCallback) -> Iterator[Path]:
+    def _open_parent_folder(self, url: str, when: str, tick: TickCallback) -> Iterator[Path]:
+        """Yield a local folder with the checkpoints of the job that this one retries.
+
+        From an object store, we download those that match ``when`` into a temporary folder.
+        """
         home = local_path(url)
         if home:
             yield home
             return
         with tempfile.TemporaryDirectory(dir=self._context.tmp) as folder:
             mirror = FileMirror(
-                Path(folder), url, lambda text: self._say(text, EventReason.RECORD_INCOMPLETE)
+                Path(folder), url, lambda text: self._report(text, EventReason.RECORD_INCOMPLETE)
             )
             mirror.pull(tick, [BACKUP, *_find_stored_matches(url, when)])
             yield Path(folder)
@@ -170,49 +189,58 @@ class RestartFiles:
 
         def yield_to_recovery() -> None:
             let_ranks_start()
-            while time.monotonic() < deadline and not (
-                self._ranks.generation == self.order.generation and self._ranks.all_training
-            ):
+            while time.monotonic() < deadline and not self._has_recovered:
                 tick()
                 time.sleep(0.05)
 
-        places = find_named_places(
+        outside_places = find_named_places(
             self._files, (*self._spec.command, *self._environment.job_variables.values())
         )
         if self.watch:
-            places.update(
-                one.name
-                for one in self.watch.checkpoints.list_all(tick)
-                if is_below(one.name, OUTSIDE)
+            outside_places.update(
+                checkpoint.name
+                for checkpoint in self.watch.checkpoints.list_all(tick)
+                if is_below(checkpoint.name, OUTSIDE)
             )
-        self.has_places = bool(places)
-        self.guard.hold(places, tick, yield_to_recovery if self.order.has_state else lambda: None)
+        self.has_places = bool(outside_places)
+        before_slow_copy = yield_to_recovery if self.order.has_state else lambda: None
+        self.guard.hold(outside_places, tick, before_slow_copy)
         if self._context.index == self._spec.active_indexes[0]:
-            self._say(self.guard.describe_reach(), EventReason.RESTORING)
+            self._report(self.guard.describe_reach(), EventReason.RESTORING)
+
+    @property
+    def _has_recovered(self) -> bool:
+        return self._ranks.generation == self.order.generation and self._ranks.all_training
 
     def _is_rotation(self, name: str) -> bool:
-        """Return whether a script that has resumed has replaced its checkpoint, or deleted a
-        numbered file.
+        """Return whether the loss of the file ``name`` is the script's normal rotation.
+
+        It is if the script has resumed, and then replaced its checkpoint or deleted a numbered
+        file.
         """
-        starts = [
+        start_steps = [
             rank.loaded_step if rank.restored is None else rank.restored
             for rank in self._ranks.reports()
         ]
-        if 0 in starts or not (any(starts) or self._series):
+        has_started_over = 0 in start_steps
+        has_resumed = any(start_steps) or self._resumed_series
+        if has_started_over or not has_resumed:
             return False
-        if self._series and is_below(name_series(name), self._series):
+        if self._resumed_series and is_below(name_series(name), self._resumed_series):
             return True
-        place = max(
-            (place for place in self.guard.places if is_below(name, place)), key=len, default=""
-        )
-        return any(map(str.isdigit, name.removeprefix(place))) and self._files.stat(name) is None
+        # Digits in the name of the guarded folder itself do not count.
+        folders_above = [place for place in self.guard.places if is_below(name, place)]
+        relative_name = name.removeprefix(max(folders_above, key=len, default=""))
+        is_numbered = any(map(str.isdigit, relative_name))
+        return is_numbered and self._files.stat(name) is None
 
-    def follow_saves(self, writing: OpenInodeLister, tick: TickCallback) -> None:
+    def follow_saves(self, list_open_inodes: OpenInodeLister, tick: TickCallback) -> None:
+        """Check the script's newest save once. Only the node with a ``watch`` calls this."""
         assert self.watch is not None
-        with self._watching:
+        with self._watch_lock:
             if self._has_stepped:
                 self.watch.note_progress()
-            self.watch.look(time.monotonic(), writing, tick)
+            self.watch.look(time.monotonic(), list_open_inodes, tick)
 
     @property
     def _has_stepped(self) -> bool:
@@ -222,79 +250,77 @@ class RestartFiles:
         )
 
     def publish_open_files(
-        self, writing: Callable[[], Mapping[int, Path] | None], tick: TickCallback
+        self, list_open_inodes: Callable[[], Mapping[int, Path] | None], tick: TickCallback
     ) -> None:
-        """Tell the node that follows the saves what this one is writing.
+        """Tell the node that follows the saves which checkpoint files this one is writing.
 
         After a rank has died, the last list stays.
         """
         assert self._spec.restart.resume is not None
-        busy = writing()
-        if busy is None:
+        open_files = list_open_inodes()
+        if open_files is None:
             return
-        parts = Path(self._spec.restart.resume.when.replace(SAVED_PREFIX, "../saved/")).parts
-        top = (
-            self._files.resolve(
-                Path(
-                    self._files.home,
-                    "work",
-                    *takewhile(lambda part: not glob.has_magic(part), parts),
-                )
-            )
-            or OUTSIDE
-        )
-        names = [
-            name for name in map(self._files.resolve, busy.values()) if name and is_below(name, top)
-        ]
-        self._open_files.publish(self._context.index, names)
+        # Checkpoints lie below the part of the pattern that comes before its first wildcard.
+        pattern = Path(self._spec.restart.resume.when.replace(SAVED_PREFIX, "../saved/"))
+        fixed_parts = takewhile(lambda part: not glob.has_magic(part), pattern.parts)
+        top = self._files.resolve(Path(self._files.home, "work", *fixed_parts)) or OUTSIDE
+        open_names = map(self._files.resolve, open_files.values())
+        checkpoint_names = [name for name in open_names if name and is_below(name, top)]
+        self._open_files.publish(self._context.index, checkpoint_names)
 
     @property
     def has_suspect(self) -> bool:
+        """Whether we have moved a checkpoint aside because the script kept failing on it."""
         return self.watch is not None and self.watch.checkpoints.record.suspect is not None
 
     def finish(self, tick: TickCallback) -> None:
-        """Keep what the ranks have overwritten.
+        """After the ranks have ended, keep the copies of the files that they have overwritten.
 
-        If the script has run to its end, remove all other copies.
+        If the script has run to its end, remove all other copies. Otherwise, put a suspect
+        checkpoint back, unless the script has made progress without it.
         """
-        if not self._ranks.all_succeeded or any(
+        was_interrupted = not self._ranks.all_succeeded or any(
             rank.signaled_by_us for rank in self._ranks.reports()
-        ):
+        )
+        if was_interrupted:
             self.guard.keep_overwritten(tick)
             if self.watch and self.has_suspect:
-                with self._watching:
+                with self._watch_lock:
                     if self._has_stepped:
                         self.watch.note_progress()
                     self.watch.checkpoints.return_suspect(tick)
             return
         self.guard.release(tick)
         if self.watch:
-            with self._watching:
+            with self._watch_lock:
                 self.watch.checkpoints.replace_backup(None)
 
 
 def _find_stored_matches(url: str, when: str) -> list[str]:
-    """Return the newest files and folders in an object store that match ``when``, and the targets
-    of those that are links.
+    """Return the newest files and folders in an object store that match the pattern ``when``.
+
+    For a link, the result also has its target.
     """
     top = "saved" if when.startswith(SAVED_PREFIX) else "work"
-    pattern = PurePosixPath(top, when.removeprefix(SAVED_PREFIX))
-    matches: dict[str, None] = {}
+    # For fnmatch, "*" also matches slashes.
+    pattern = str(PurePosixPath(top, when.removeprefix(SAVED_PREFIX))).replace("**/", "*")
+    matches: dict[str, None] = {}  # an ordered set
     versions = find_newest_versions(read_indexes(files_folder(url)))
-    for path, version in sorted(versions.items(), key=lambda pair: pair[1].age_key, reverse=True):
-        parts = (*reversed(PurePosixPath(path).parents), PurePosixPath(path))
-        match = next(
-            (
-                str(part)
-                for part in parts
-                if fnmatchcase(str(part), str(pattern).replace("**/", "*"))
-            ),
-            None,
-        )
-        if match and (version.data or version.link) and len(matches) < PARENT_CHECKPOINTS:
+    for path in sorted(versions, key=lambda path: versions[path].age_key, reverse=True):
+        version = versions[path]
+        match = _find_outermost_match(PurePosixPath(path), pattern)
+        is_deleted = not (version.data or version.link)
+        if match and not is_deleted and len(matches) < PARENT_CHECKPOINTS:
             matches[match] = None
             if version.link:
-                matches[
-                    posixpath.normpath(posixpath.join(posixpath.dirname(path), version.link))
-                ] = None
+                target = posixpath.join(posixpath.dirname(path), version.link)
+                matches[posixpath.normpath(target)] = None
     return list(matches)
+
+
+def _find_outermost_match(path: PurePosixPath, pattern: str) -> str | None:
+    """Return the highest folder above ``path`` that matches, or else ``path`` if it does."""
+    for candidate in (*reversed(path.parents), path):
+        if fnmatchcase(str(candidate), pattern):
+            return str(candidate)
+    return None

@@ -35,8 +35,8 @@ from workers.contract.execs import CHUNK_BYTES, WAIT_S, ExecInput, ExecOrder, Ex
 from workers.launchers.rank_environment import exec_environment
 
 MAX_EXECS = 16  # of one job on one node
-CUT_SHORT = 125  # the exit code if the command's own is unknown
-GONE = (
+CUT_SHORT_EXIT_CODE = 125  # the exit code if the command's own is unknown
+ENDED_MESSAGE = (
     "the command was ended, because the job left its node or its client was silent for "
     f"{LEASE_S:g} s; run it again"
 )
@@ -55,65 +55,68 @@ class ExecManager:
         self._environment = environment
         self._launcher = launcher
         self._orders: dict[str, ExecOrder] = {}
-        self._started: dict[str, _ExecSession] = {}
+        self._sessions: dict[str, _ExecSession] = {}
         self._leases: dict[str, asyncio.TimerHandle] = {}
 
     def open(self, order: ExecOrder) -> str:
         """Accept a command without starting it. Returns it as text, with secrets masked."""
-        self._variables(order.rank)
+        self._require_rank_variables(order.rank)
         if len(self._orders) >= MAX_EXECS:
             raise ValueError(
                 f"the node of rank {order.rank} already runs {MAX_EXECS} commands in this job; "
                 "end one of them"
             )
         self._orders[order.token] = order
-        self._renew(order.token)
+        self._renew_lease(order.token)
         return shlex.join(map(self._mask.text, order.command))
 
-    async def write(self, token: str, given: ExecInput) -> int:
+    async def write(self, token: str, client_input: ExecInput) -> int:
         """Pass on input. Returns how many bytes the command has accepted since its start."""
-        return await self._running(token).write(given)
+        return await self._get_or_start_session(token).write(client_input)
 
     async def read(self, token: str, number: int) -> ExecOutput:
-        """Return the next piece of output, or the last one again."""
-        return await self._running(token).read(number)
+        """Return the piece of output with this ``number``: the next one, or the last one again."""
+        return await self._get_or_start_session(token).read(number)
 
     def end(self, token: str) -> None:
         if self._orders.pop(token, None) is not None:
             self._leases.pop(token).cancel()
-        running = self._started.pop(token, None)
-        if running is not None:
-            running.end()
+        session = self._sessions.pop(token, None)
+        if session is not None:
+            session.end()
 
     def close(self) -> None:
         for token in list(self._orders):
             self.end(token)
 
-    def _variables(self, rank: int) -> dict[str, str]:
+    def _require_rank_variables(self, rank: int) -> dict[str, str]:
         if rank not in self._environment.rank_variables:
             raise ValueError(f"rank {rank} has not started yet; try again when the job runs")
         return self._environment.rank_variables[rank]
 
-    def _renew(self, token: str) -> None:
+    def _renew_lease(self, token: str) -> None:
         if token in self._leases:
             self._leases[token].cancel()
         self._leases[token] = asyncio.get_running_loop().call_later(LEASE_S, self.end, token)
 
-    def _running(self, token: str) -> _ExecSession:
+    def _get_or_start_session(self, token: str) -> _ExecSession:
         order = self._orders.get(token)
         if order is None:
-            raise ValueError(GONE)
-        self._renew(token)
-        if token not in self._started:
+            raise ValueError(ENDED_MESSAGE)
+        self._renew_lease(token)
+        if token not in self._sessions:
             try:
-                self._started[token] = _ExecSession(
-                    order, self._launcher, self._mask, exec_environment(self._variables(order.rank))
+                self._sessions[token] = _ExecSession(
+                    order,
+                    self._launcher,
+                    self._mask,
+                    exec_environment(self._require_rank_variables(order.rank)),
                 )
             except OSError as error:
                 raise ValueError(
                     f"the node of rank {order.rank} cannot start the command: {error}"
                 ) from error
-        return self._started[token]
+        return self._sessions[token]
 
 
 class _ExecSession:
@@ -122,10 +125,10 @@ class _ExecSession:
     def __init__(
         self, order: ExecOrder, launcher: LauncherClient, mask: SecretMask, env: dict[str, str]
     ) -> None:
-        self._reading = asyncio.Lock()
-        self._writing = asyncio.Lock()
-        self._accepted = 0
-        self._last = ExecOutput(-1)
+        self._read_lock = asyncio.Lock()
+        self._write_lock = asyncio.Lock()
+        self._accepted_bytes = 0
+        self._last_output = ExecOutput(-1)
         self._ended = False
         self._exit_code: int | None = None
         self._has_terminal = order.terminal is not None
@@ -133,71 +136,84 @@ class _ExecSession:
         masker_class = EchoStreamMasker if order.terminal else StreamMasker
         if order.terminal:
             env["TERM"] = order.terminal.term
-        with contextlib.ExitStack() as theirs, contextlib.ExitStack() as ours:
-            self._link, their_link = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            ours.enter_context(self._link)
-            self._link.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
-            theirs.enter_context(their_link)
+        # The command's ends are closed in any case. Ours stay open, unless the start fails.
+        with contextlib.ExitStack() as their_files, contextlib.ExitStack() as our_files:
+            self._parent_socket, their_link = socket.socketpair(
+                socket.AF_UNIX, socket.SOCK_SEQPACKET
+            )
+            our_files.enter_context(self._parent_socket)
+            self._parent_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
+            their_files.enter_context(their_link)
             our_fds, their_fds = _open_terminal(order.terminal) if order.terminal else _open_pipes()
-            self._stdin = ours.enter_context(FileIO(our_fds[0], "w"))
-            outputs = [ours.enter_context(FileIO(fd, "r")) for fd in our_fds[1:]]
+            input_fd, *output_fds = our_fds
+            self._stdin = our_files.enter_context(FileIO(input_fd, "w"))
+            outputs = [our_files.enter_context(FileIO(fd, "r")) for fd in output_fds]
             for fd in set(their_fds):
-                theirs.callback(os.close, fd)
-            for fd in (*our_fds, self._link.fileno()):
+                their_files.callback(os.close, fd)
+            for fd in (*our_fds, self._parent_socket.fileno()):
                 os.set_blocking(fd, False)
             self._outputs = [(file, masker_class(mask)) for file in outputs]
             start = StartExec(list(order.command), str(launcher.cwd), env)
-            socket.send_fds(self._link, [encode_message(start)], their_fds)
-            _start_parent(launcher, their_link, their_fds[2])
-            self._files = ours.pop_all()
+            socket.send_fds(self._parent_socket, [encode_message(start)], their_fds)
+            _start_parent(launcher, their_link, stderr_fd=their_fds[2])
+            self._files = our_files.pop_all()
 
-    async def write(self, given: ExecInput) -> int:
-        if given.terminal is not None and self._has_terminal and not self._stdin.closed:
-            termios.tcsetwinsize(self._stdin, (given.terminal.rows, given.terminal.columns))
-        if given.interrupt:
-            with contextlib.suppress(OSError):
-                self._link.send(encode_message(Interrupt()))
-        if given.data or given.close:
-            async with self._writing:
-                await self._feed(given)
-        return self._accepted
-
-    async def _feed(self, given: ExecInput) -> None:
-        if given.offset > self._accepted:
-            raise ValueError(
-                f"offset: is {given.offset}, but the command has only got {self._accepted} bytes; "
-                "continue from there"
+    async def write(self, client_input: ExecInput) -> int:
+        """Pass on a resize, an interrupt and data. Return the bytes accepted since the start."""
+        if client_input.terminal is not None and self._has_terminal and not self._stdin.closed:
+            termios.tcsetwinsize(
+                self._stdin, (client_input.terminal.rows, client_input.terminal.columns)
             )
-        rest = given.data[self._accepted - given.offset :]
-        if rest:
+        if client_input.interrupt:
+            with contextlib.suppress(OSError):
+                self._parent_socket.send(encode_message(Interrupt()))
+        if client_input.data or client_input.close:
+            async with self._write_lock:
+                await self._write_stdin(client_input)
+        return self._accepted_bytes
+
+    async def _write_stdin(self, client_input: ExecInput) -> None:
+        """Write as much as the command takes now. A repeated call skips what it already has."""
+        if client_input.offset > self._accepted_bytes:
+            raise ValueError(
+                f"offset: is {client_input.offset}, "
+                f"but the command has only got {self._accepted_bytes} bytes; continue from there"
+            )
+        new_data = client_input.data[self._accepted_bytes - client_input.offset :]
+        if new_data:
             try:
                 await _wait_until_ready([self._stdin.fileno()], write=True)
-                self._accepted += self._stdin.write(rest) or 0
+                self._accepted_bytes += self._stdin.write(new_data) or 0
             except (OSError, ValueError):  # the command reads no more
-                self._accepted += len(rest)
-        if given.close and self._accepted >= given.offset + len(given.data):
+                self._accepted_bytes += len(new_data)
+        has_accepted_all = self._accepted_bytes >= client_input.offset + len(client_input.data)
+        if client_input.close and has_accepted_all:
             self._stdin.close()
 
     async def read(self, number: int) -> ExecOutput:
-        async with self._reading:
-            if number == self._last.number + 1 and self._last.exit_code is None:
+        """Return the piece of output with this ``number``: the next one, or the last one again."""
+        async with self._read_lock:
+            wants_next = number == self._last_output.number + 1
+            if wants_next and self._last_output.exit_code is None:
                 if self._exit_code is None and not self._ended:
                     open_fds = [file.fileno() for file, _ in self._outputs if not file.closed]
-                    await _wait_until_ready([self._link.fileno(), *open_fds])
+                    await _wait_until_ready([self._parent_socket.fileno(), *open_fds])
                 if self._ended:
-                    raise ValueError(GONE)
-                self._last = self._take(number)
-            elif number != self._last.number:
+                    raise ValueError(ENDED_MESSAGE)
+                self._last_output = self._collect_output(number)
+            elif number != self._last_output.number:
                 raise ValueError(
-                    f"number: is {number}, but the last piece of output was {self._last.number}; "
+                    f"number: is {number}, "
+                    f"but the last piece of output was {self._last_output.number}; "
                     "only one client can read it"
                 )
-            return self._last
+            return self._last_output
 
-    def _take(self, number: int) -> ExecOutput:
+    def _collect_output(self, number: int) -> ExecOutput:
         """Return the output that is available, with the exit code once it is complete."""
         self._check_exit()  # first: after the exit, empty streams prove that the output is complete
         chunks = [_read_available(file) for file, _ in self._outputs]
+        # With a terminal, there is only one stream, so ``stderr`` is an empty list.
         if self._exit_code is None or any(chunks):
             stdout, *stderr = (
                 masker.feed(chunk) for chunk, (_, masker) in zip(chunks, self._outputs, strict=True)
@@ -207,14 +223,17 @@ class _ExecSession:
         return ExecOutput(number, stdout, b"".join(stderr) + self._why_cut_short, self._exit_code)
 
     def _check_exit(self) -> None:
+        """Set the exit code, if the command's parent has sent it or has ended. Do not wait."""
         if self._exit_code is not None:
             return
         try:
-            self._exit_code = decode_untrusted(self._link.recv(MESSAGE_BYTES), ExecExited).code
+            self._exit_code = decode_untrusted(
+                self._parent_socket.recv(MESSAGE_BYTES), ExecExited
+            ).code
         except BlockingIOError:
             return
         except (OSError, ValueError):
-            self._exit_code = CUT_SHORT
+            self._exit_code = CUT_SHORT_EXIT_CODE
             self._why_cut_short = (
                 b"keepstep: the command was cut short, "
                 b"because its parent process on the node ended; run it again\n"
@@ -227,15 +246,16 @@ class _ExecSession:
         """
         self._ended = True
         with contextlib.suppress(OSError):
-            self._link.shutdown(socket.SHUT_RDWR)
+            self._parent_socket.shutdown(socket.SHUT_RDWR)
         self._closing = asyncio.create_task(self._close())
 
     async def _close(self) -> None:
-        async with self._reading, self._writing:
+        async with self._read_lock, self._write_lock:
             self._files.close()
 
 
-def _start_parent(launcher: LauncherClient, link: socket.socket, errors: int) -> None:
+def _start_parent(launcher: LauncherClient, link: socket.socket, stderr_fd: int) -> None:
+    """Start the process that runs the command as its child, and takes orders over ``link``."""
     parent = subprocess.Popen(
         launcher.runtime.command(START_SCRIPT, "exec", str(link.fileno())),
         pass_fds=[link.fileno()],
@@ -243,7 +263,7 @@ def _start_parent(launcher: LauncherClient, link: socket.socket, errors: int) ->
         cwd=launcher.cwd,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
-        stderr=errors,
+        stderr=stderr_fd,
         start_new_session=True,
     )
     threading.Thread(target=parent.wait, name="exec", daemon=True).start()
@@ -257,10 +277,11 @@ def _open_terminal(size: Terminal) -> tuple[list[int], list[int]]:
 
 
 def _open_pipes() -> tuple[list[int], list[int]]:
-    stdin = os.pipe()
-    stdout = os.pipe()
-    stderr = os.pipe()
-    return [stdin[1], stdout[0], stderr[0]], [stdin[0], stdout[1], stderr[1]]
+    """Return our ends and the command's ends of stdin, stdout and stderr."""
+    stdin_read, stdin_write = os.pipe()
+    stdout_read, stdout_write = os.pipe()
+    stderr_read, stderr_write = os.pipe()
+    return [stdin_write, stdout_read, stderr_read], [stdin_read, stdout_write, stderr_write]
 
 
 def _read_available(file: FileIO) -> bytes:
@@ -271,7 +292,7 @@ def _read_available(file: FileIO) -> bytes:
             chunk = file.read(CHUNK_BYTES - len(data))
         except OSError:  # a terminal ends like this
             chunk = b""
-        if chunk is None:
+        if chunk is None:  # the read would block
             break
         if not chunk:
             file.close()

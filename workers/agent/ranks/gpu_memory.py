@@ -27,7 +27,7 @@ from workers.health.child_client import IsolatedProbe
 from workers.system.background import run_in_thread
 
 RELEASE_S = 60.0
-FITS_S = 300.0  # a script that reports no steps has trained if it ran this long
+TRAINED_AFTER_S = 300.0  # a script that reports no steps has trained if it ran this long
 ANSWER_S = 5.0  # for the driver; then the ranks start without this check
 POLL_S = 0.2
 TOLERANCE = 0.02  # of a GPU's memory
@@ -42,7 +42,7 @@ class GpuOccupied(Exception):
 class UnownedMemory:
     """The bytes of a GPU that no running process owns, out of ``total``.
 
-    ``pids``: that the driver lists, but that we don't see running.
+    ``pids``: the processes that the driver lists, but that we don't see running.
     """
 
     size: int
@@ -67,21 +67,22 @@ def gpus_of_job(
 
 
 def _measure_unowned(gpu: Mapping[str, Any]) -> UnownedMemory:
-    running = {
+    bytes_by_living_pid = {
         pid: size
         for pid, size in gpu["processes"].items()
         if read_process_state(int(pid)) not in (None, "Z")
     }
     # The driver does not read both at the same moment.
-    size = max(0, gpu["used"] - sum(running.values()))
-    other_pids = tuple(int(pid) for pid in gpu["processes"] if pid not in running)
+    size = max(0, gpu["used"] - sum(bytes_by_living_pid.values()))
+    other_pids = tuple(int(pid) for pid in gpu["processes"] if pid not in bytes_by_living_pid)
     return UnownedMemory(size, gpu["total"], other_pids)
 
 
 def _has_trained(rank: RankReport) -> bool:
     if rank.reports_steps:
         return rank.first_step_at is not None
-    return (rank.ended_at or time.time()) - (rank.started_at or math.inf) > FITS_S
+    ran_s = (rank.ended_at or time.time()) - (rank.started_at or math.inf)
+    return ran_s > TRAINED_AFTER_S
 
 
 def describe_leaked_memory(now: Mapping[str, UnownedMemory], before: Mapping[str, int]) -> str:
@@ -108,72 +109,80 @@ class GpuMemoryGate:
         self._vendor = detect_vendor() if context.spec.resources.gpus_per_node else None
         self._probe = IsolatedProbe(ANSWER_S)
         self._closed = threading.Event()
-        self._before: dict[str, int] = {}  # unowned bytes by GPU
-        # The same when the last ranks started, if they had to start beside leftovers.
-        self._tolerated: dict[str, int] = {}
-        self._wait: asyncio.Task[None] | None = None
-        self._generation = -1  # that ``_wait`` is for
+        # By GPU: the unowned memory that is not a leak, because it was there before or did no harm.
+        self._baseline_bytes: dict[str, int] = {}
+        # By GPU: the unowned memory when the last ranks started, if they started beside a leak.
+        self._tolerated_bytes: dict[str, int] = {}
+        self._wait_task: asyncio.Task[None] | None = None
+        self._awaited_generation = -1
 
     async def released(self, generation: int, wait_s: float) -> bool:
-        """Return whether ``generation`` may start. Call again if not. Raises GpuOccupied."""
+        """Wait at most ``wait_s``, and return whether ``generation`` may start.
+
+        If not, call again: the check goes on in the background. Raises GpuOccupied.
+        """
         if self._vendor is None:
             return True
-        if self._wait is None or (self._wait.done() and generation != self._generation):
-            trained = any(map(_has_trained, self._ranks.reports()))
-            self._wait = asyncio.create_task(
-                run_in_thread(self._await_release, self._vendor, trained)
+        if self._wait_task is None or (
+            self._wait_task.done() and generation != self._awaited_generation
+        ):
+            has_trained = any(map(_has_trained, self._ranks.reports()))
+            self._wait_task = asyncio.create_task(
+                run_in_thread(self._await_release, self._vendor, has_trained)
             )
-        self._generation = generation
-        wait = self._wait
-        await asyncio.wait([wait], timeout=wait_s)
-        if wait.done():
-            wait.result()
-        return wait.done()
+        self._awaited_generation = generation
+        task = self._wait_task
+        await asyncio.wait([task], timeout=wait_s)
+        if task.done():
+            task.result()  # raises its error
+        return task.done()
 
     def close(self) -> None:
         self._closed.set()
 
-    def _await_release(self, vendor: GpuVendor, trained: bool) -> None:
+    def _await_release(self, vendor: GpuVendor, has_trained: bool) -> None:
         """Wait at most RELEASE_S for the memory of ended ranks. Raises GpuOccupied.
 
-        The job may fit beside what is left, so it gets one try.
-        If it then finishes no step, the node is to blame.
+        The job may fit beside what is left, so it gets one try. If it then finishes no step, the
+        node is to blame. ``has_trained`` says whether the last ranks did.
         """
         deadline = time.monotonic() + RELEASE_S
-        tried = bool(self._tolerated) and not trained
-        if trained:  # it fits, so don't wait for the same memory again
-            self._before |= self._tolerated
+        failed_beside_leak = bool(self._tolerated_bytes) and not has_trained
+        if has_trained:  # it fits, so don't wait for the same memory again
+            self._baseline_bytes |= self._tolerated_bytes
         with closing(self._probe):
             while True:
-                gpus = self._read(vendor)
-                held = describe_leaked_memory(gpus, self._before)
-                if not held or tried or time.monotonic() >= deadline:
+                gpus = self._read_unowned_memory(vendor)
+                leaks = describe_leaked_memory(gpus, self._baseline_bytes)
+                if not leaks or failed_beside_leak or time.monotonic() >= deadline:
                     break
                 if self._closed.wait(POLL_S):
                     return
         remedy = "Look for the owner with nvidia-smi or amd-smi, or reset the GPU"
-        if held and tried:
+        if leaks and failed_beside_leak:
             raise GpuOccupied(
-                f"{held} of ended ranks, and new ranks finished no step beside that. {remedy}"
+                f"{leaks} of ended ranks, and new ranks finished no step beside that. {remedy}"
             )
-        if held:
+        if leaks:
             spec = self._context.spec
             index = self._context.index
             node = next(place.label for place in spec.nodes if place.index == index)
             text = (
-                f"on node {node}, {held} after a wait of {RELEASE_S:g} s. "
+                f"on node {node}, {leaks} after a wait of {RELEASE_S:g} s. "
                 f"The ranks restart, but may run out of memory. {remedy}"
             )
             self._context.notes.add(spec.processes_on(index)[0], EventReason.LONG_PAUSE, text)
-        self._tolerated = {index: gpu.size for index, gpu in gpus.items()} if held else {}
-        self._before |= {
-            index: min(gpu.size, self._before.get(index, gpu.size)) for index, gpu in gpus.items()
+        self._tolerated_bytes = {index: gpu.size for index, gpu in gpus.items()} if leaks else {}
+        # The first reading sets a GPU's baseline. Later ones only lower it.
+        self._baseline_bytes |= {
+            index: min(gpu.size, self._baseline_bytes.get(index, gpu.size))
+            for index, gpu in gpus.items()
         }
 
-    def _read(self, vendor: GpuVendor) -> dict[str, UnownedMemory]:
-        """Return the job's GPUs; none if the driver does not answer.
+    def _read_unowned_memory(self, vendor: GpuVendor) -> dict[str, UnownedMemory]:
+        """Return the unowned memory of each of the job's GPUs.
 
-        The node's monitor reports that.
+        The result is empty if the driver does not answer. The node's monitor reports that.
         """
         reading = self._probe.read(ANSWER_S, f"probes.{vendor.probe}.read_memory")
         return {

@@ -58,63 +58,70 @@ class JobEnvironment:
         return self._build_launcher_variables(self.job_variables, runtime, cwd)
 
     def _build_launcher_variables(
-        self, of_job: dict[str, str], runtime: PreparedRuntime, cwd: Path
+        self, job_variables: dict[str, str], runtime: PreparedRuntime, cwd: Path
     ) -> dict[str, str]:
+        """Return a launcher's whole environment, with ``job_variables`` as the job's ``env``."""
         context = self._context
-        nccl_file = configures_interface(
-            {**os.environ, **of_job}, cwd, in_container=bool(runtime.prefix)
+        nccl_file_sets_interface = configures_interface(
+            {**os.environ, **job_variables}, cwd, in_container=bool(runtime.prefix)
         )
-        spec = replace(context.spec, env=of_job)
+        spec = replace(context.spec, env=job_variables)
         return launcher_environment(
-            os.environ, spec, context.mark, self._interface, str(context.tmp), runtime, nccl_file
+            os.environ,
+            spec,
+            context.mark,
+            self._interface,
+            str(context.tmp),
+            runtime,
+            nccl_file_sets_interface,
         )
 
     def prepare_rank(
-        self, number: int, order: LaunchOrder, cwd: Path, staged: str | None
+        self, rank: int, order: LaunchOrder, cwd: Path, staged: str | None
     ) -> StartRank:
         """Record a rank's variables, and return the message that starts it with them."""
         spec = replace(self._context.spec, env=self.job_variables)
-        position, local_rank = divmod(number, spec.resources.processes_per_node)
+        position, local_rank = divmod(rank, spec.resources.processes_per_node)
         shm = str(self._context.shm)
         saved = str(saved_folder(cwd))
         env = dict(self.secrets.values)
         env |= rank_environment(spec, position, local_rank, order, shm, saved, staged)
-        overrides = self._expand_overrides(number, env)
+        overrides = self._expand_overrides(rank, env)
         env |= overrides
-        self.rank_variables[number] = env
+        self.rank_variables[rank] = env
         secret_names = list(self.secrets.values)
         exposed_names = find_secrets(spec.env | overrides)
         return StartRank(
-            number,
+            rank,
             order.generation,
             env,
             secret_names,
             exposed_names,
             arguments=list(order.arguments),
-            cold=bool(overrides),
+            cold=bool(overrides),  # a fork would have imported its libraries with other values
         )
 
-    def _expand_overrides(self, number: int, of_rank: dict[str, str]) -> dict[str, str]:
+    def _expand_overrides(self, rank: int, rank_variables: dict[str, str]) -> dict[str, str]:
         """Return the part of the job's ``env`` that differs between this rank and the launcher."""
         spec = self._context.spec
-        expansion = expand_for_rank(spec.env, self._node_variables, of_rank)
+        expansion = expand_for_rank(spec.env, self._node_variables, rank_variables)
         overrides = {
             name: value
             for name, value in expansion.values.items()
             if value != self.job_variables[name]
         }
         for text in list(expansion.problems.values())[:MAX_VARIABLE_NOTES]:
-            self._note_once(number, EventReason.VARIABLE_IGNORED, text)
+            self._note_once(rank, EventReason.VARIABLE_IGNORED, text)
         if overrides:
             text = (
                 f"env.{min(overrides)} uses a secret or a variable of the rank, so each rank "
                 "starts a new interpreter; to start faster, read that in your script instead"
             )
-            self._note_once(number, EventReason.COLD_START, text)
+            self._note_once(rank, EventReason.COLD_START, text)
         return confine_variables(overrides, spec.resources.gpus_per_node, os.environ)
 
-    def _note_once(self, number: int, reason: EventReason, text: str) -> None:
+    def _note_once(self, rank: int, reason: EventReason, text: str) -> None:
         """Add a note only for the first rank that it concerns."""
         if text not in self._noted_texts:
             self._noted_texts.add(text)
-            self._context.notes.add(number, reason, text)
+            self._context.notes.add(rank, reason, text)

@@ -50,7 +50,7 @@ class LauncherClient:
 
         # How it starts
         self.runtime = NODE_RUNTIME
-        self._warm: WarmLauncher | None = None
+        self._warm_launcher: WarmLauncher | None = None
         self.cwd = Path()
         self.variables: dict[str, str] = {}
 
@@ -66,7 +66,8 @@ class LauncherClient:
         self._expects_ranks = False
         self._starts_ranks_cold = False  # each rank needs a new interpreter
         self._pending_kills: dict[int, asyncio.Future[list[int]]] = {}  # by generation
-        self._other_children: frozenset[int] | None = None  # None: we adopt no orphans
+        # Our children from before we adopted orphans. None if we adopt none.
+        self._children_to_spare: frozenset[int] | None = None
         self.survivors: list[int] = []  # the pids that ``close`` could not end
 
     @property
@@ -100,12 +101,12 @@ class LauncherClient:
 
     def adopt_orphans(self) -> None:
         """Become the parent of all that a launcher leaves behind, so that we can end it."""
-        self._other_children = adopt_orphans()
+        self._children_to_spare = adopt_orphans()
 
     def use_runtime(self, runtime: PreparedRuntime, warm: WarmLauncher | None) -> None:
         """Start launchers in ``runtime`` from now on, as forks of ``warm`` if there is one."""
         self.runtime = runtime
-        self._warm = warm
+        self._warm_launcher = warm
 
     def start(self, cwd: Path) -> None:
         """Start a launcher. It is ``ready`` once it has imported the framework. Raises OSError."""
@@ -121,7 +122,8 @@ class LauncherClient:
             gpus_per_node=spec.resources.gpus_per_node,
         )
         variables = self._environment.prepare_launcher(self.runtime, cwd)
-        warm = None if self._early_exits else self._warm
+        # After a launcher has exited early, start the next one from scratch.
+        warm = None if self._early_exits else self._warm_launcher
         self._link.start(self.runtime, config, variables, warm, spec.project or spec.job_id)
         self.cwd = cwd
         self.variables = variables
@@ -147,8 +149,8 @@ class LauncherClient:
     def _end_leftovers(self) -> list[int]:
         """End what a launcher has left behind. Return the pids that did not end."""
         survivors = end_group(f"{self._context.spec.key}.{self._context.index}")
-        if self._other_children is not None:
-            end_orphans(self._other_children)
+        if self._children_to_spare is not None:
+            end_orphans(self._children_to_spare)
         return survivors
 
     # orders
@@ -189,7 +191,7 @@ class LauncherClient:
                 self._listener.on_exited(rank, pid, at, code)
             case messages.Crashed():
                 self._give_up_with_error("its launcher crashed", self._take_error())
-            case messages.StoreOpened(generation, 0):
+            case messages.StoreOpened(generation, 0):  # port 0 means that it could not start
                 self.stores.ended(generation)
                 self._count_failed_store()
             case messages.StoreOpened(generation, port):
@@ -205,13 +207,15 @@ class LauncherClient:
                     kill.set_result(stuck)
 
     def _on_ready(self, report: messages.Ready) -> None:
+        """Record the outcome of the launcher's start, and tell the user what slows restarts."""
         spec = self._context.spec
         self.ready = report.problem is None
         self.problem = report.problem
+        # If the job's own runtime fails before it has ever worked, it lacks the framework.
         has_untried_runtime = spec.runtime is not None and spec.first_generation == 0
         self.job_is_at_fault = report.bad_command or (has_untried_runtime and not self.ready)
         why_cold = report.cold
-        if self._warm is not None and not self._runs_python:
+        if self._warm_launcher is not None and not self._runs_python:
             why_cold = "the command does not run a script with the runtime's own `python`"
         for text in self._explain_slow_starts(report, why_cold):
             self._context.notes.add(0, EventReason.COLD_START, text)
@@ -247,7 +251,10 @@ class LauncherClient:
         self._context.notify_change()
 
     def _count_early_exit(self, code: int) -> None:
-        """Give up after MAX_EARLY_EXITS, because the environment or the framework is broken."""
+        """Count the launchers in a row that exit before they are ready.
+
+        Give up after MAX_EARLY_EXITS, because the environment or the framework is broken.
+        """
         self._early_exits = 0 if self.ready else self._early_exits + 1
         if self._early_exits >= MAX_EARLY_EXITS and self.problem is None:
             output = self._context.shm_files.launcher_output().read_text(errors="replace")
@@ -256,7 +263,10 @@ class LauncherClient:
             self.problem = f"{exits}, at last with {code}: {last_output}"
 
     def _count_failed_store(self) -> None:
-        """Give up after a crash, or after MAX_EARLY_EXITS."""
+        """Count a rendezvous store that could not start.
+
+        Give up after MAX_EARLY_EXITS in a row, or at once if the cause is a bug of KeepStep.
+        """
         error = self._take_error()
         self._failed_stores += 1
         if self._listener and self._listener.living:
@@ -265,6 +275,7 @@ class LauncherClient:
             self._give_up_with_error("its rendezvous store exited at its start", error)
 
     def _take_error(self) -> ErrorReport | None:
+        """Read and remove the error that the launcher has left in shared memory, if any."""
         file = self._context.shm_files.launcher_error()
         error = read_error(file)
         with contextlib.suppress(OSError):

@@ -93,9 +93,10 @@ class RankProcesses:
     # start and stop
 
     def launch(self, order: LaunchOrder, staged: str | None) -> None:
-        """Start the ranks of a generation. Their pids follow later.
+        """Start the ranks of a generation. The launcher reports their pids later.
 
-        Raises ConnectionError if the launcher has exited.
+        ``staged`` names the checkpoint in shared memory that they restore, if any. Raises
+        ConnectionError if the launcher has exited.
         """
         context = self._context
         position = context.spec.positions[context.index]
@@ -113,7 +114,7 @@ class RankProcesses:
         if order.restore.separates_replicas:
             self.separate_replicas()
         for number in context.all_ranks:
-            self._start(number, order, staged, recent_times=recent_times.get(number))
+            self._start_rank(number, order, staged, recent_times=recent_times.get(number))
 
     def restart(self, number: int, restarts: int) -> None:
         """Replace the process of a serving rank that has restarted ``restarts`` times.
@@ -121,20 +122,25 @@ class RankProcesses:
         If it still runs, kill it. The next call finds it ended, so two never run at once.
         """
         rank = self._ranks[number]
-        if rank.report.restarts != restarts:
+        if rank.report.restarts != restarts:  # an earlier call has already replaced it
             return
         if rank.report.ended_at is not None:
-            self._start(number, rank.order, staged=None, restarts=restarts + 1)
+            self._start_rank(number, rank.order, staged=None, restarts=restarts + 1)
         elif rank.report.pid is not None:
             send_signal(rank.report.pid, signal.SIGKILL)
 
-    def _start(self, number: int, order: LaunchOrder, staged: str | None, **known: Any) -> None:
-        """Start one rank. ``known``: fields of its first report."""
+    def _start_rank(
+        self, number: int, order: LaunchOrder, staged: str | None, **report_fields: Any
+    ) -> None:
+        """Start the process of rank ``number``. ``report_fields`` go into its first report.
+
+        ``staged`` names the checkpoint in shared memory that it restores, if any.
+        """
         context = self._context
         files = context.shm_files
-        for file_of in (files.error, files.status_page, files.protection, files.first_update):
-            file_of(number).unlink(missing_ok=True)
-        report = replace(self._make_first_report(number, order.generation), **known)
+        for path_for_rank in (files.error, files.status_page, files.protection, files.first_update):
+            path_for_rank(number).unlink(missing_ok=True)
+        report = replace(self._make_first_report(number, order.generation), **report_fields)
         last_words = FatalLineBuffer(has_gpus=bool(context.spec.resources.gpus_per_node))
         window = StepTimeWindow(report.recent_times)
         folders = self._list_written_folders()
@@ -148,6 +154,7 @@ class RankProcesses:
             os.close(log_fd)
 
     def _make_first_report(self, number: int, generation: int) -> RankReport:
+        """Return the report of a rank that is being launched, and has no process yet."""
         spec = self._context.spec
         position, local_rank = divmod(number, spec.resources.processes_per_node)
         place = spec.nodes[position]
@@ -164,7 +171,7 @@ class RankProcesses:
             role=spec.role_of(number),
         )
         if local_rank == 0 and spec.resources.gpus_per_node:
-            # As Ray assigned them, whatever the job's `env` claims.
+            # A node's first rank lists the GPUs that Ray assigned, whatever the job's `env` claims.
             gpus = identify_gpus(detect_vendor() or NVIDIA, {**NUMBERING, **os.environ})
             report = replace(report, node_gpus=gpus)
         return report
@@ -204,7 +211,7 @@ class RankProcesses:
 
         ``keepstep.launcher.termination`` decides which of its processes get it.
         """
-        living = [rank for rank in self._training if rank.report.ended_at is None]
+        living = [rank for rank in self._training_ranks if rank.report.ended_at is None]
         if all(rank.report.signaled_by_us for rank in living):
             return
         for rank in living:
@@ -215,17 +222,20 @@ class RankProcesses:
     # reports of the launcher
 
     def on_forked(self, number: int, generation: int, pid: int) -> None:
+        """Record the pid of a rank that the launcher has started."""
         rank = self._ranks.get(number)
         if rank is not None and rank.report.generation == generation:
             rank.report = replace(rank.report, pid=pid)
-            self._restart_without_store()
+            self._restart_if_store_is_gone()
             self._context.notify_change()
 
     def on_exited(self, number: int, pid: int, at: float, code: int) -> None:
+        """Record the end of a rank. ``code`` is negative if a signal ended it."""
         rank = self._ranks.get(number)
-        if rank is None or rank.report.pid not in (None, pid):
+        if rank is None or rank.report.pid not in (None, pid):  # it was an earlier process
             return
         rank.record_exit(at, code, self._log_pump.drain(number))
+        # The rank failed on its own. Probe the storage, because an outage may be the cause.
         if code > 0 and not rank.report.signaled_by_us:
             self._context.storage.writing.start(for_verdict=True)
         self._read_notes()  # status pages are read only while ranks run
@@ -233,7 +243,7 @@ class RankProcesses:
         self._context.notify_change()
 
     def on_store_ended(self) -> None:
-        self._restart_without_store()
+        self._restart_if_store_is_gone()
 
     def on_launcher_lost(self) -> None:
         """Report all ranks as ended, because they die with the launcher."""
@@ -246,7 +256,7 @@ class RankProcesses:
         """Record an end that the launcher will never report."""
         self.on_exited(report.rank, report.pid or 0, time.time(), -signal.SIGKILL)
 
-    def _restart_without_store(self) -> None:
+    def _restart_if_store_is_gone(self) -> None:
         """Kill one rank if the store exits before all ranks have joined, so that all restart.
 
         Otherwise they would wait for ``start_s``.
@@ -257,7 +267,7 @@ class RankProcesses:
         for number, pid in self.pids().items():
             report = self._ranks[number].report
             if report.first_step_at is None and not report.signaled_by_us:
-                self._uses_own_store = False
+                self._uses_own_store = False  # so that we kill only one
                 self._context.notes.add(number, EventReason.COMPONENT_RESTARTED, text)
                 send_signal(pid, signal.SIGKILL)
                 return
@@ -285,12 +295,12 @@ class RankProcesses:
             )
         previous = rank.report
         rank.report = replace(previous, drill=fault)  # set before the rank's end can be reported
-        python = self._launcher.runs_script_in_fork
+        runs_python = self._launcher.runs_script_in_fork
         limits_silence = self._context.spec.timeouts.silence_s is not None
         hang_is_detected = previous.reports_steps or previous.counted or limits_silence
         try:
             description, cgroup = inject_fault(
-                fault, pid, python, hang_is_detected=hang_is_detected
+                fault, pid, runs_python, hang_is_detected=hang_is_detected
             )
         except (ValueError, OSError):
             rank.report = previous
@@ -301,7 +311,7 @@ class RankProcesses:
     # observation
 
     @property
-    def _training(self) -> list[WatchedRank]:
+    def _training_ranks(self) -> list[WatchedRank]:
         return [rank for rank in self._ranks.values() if not rank.report.serves]
 
     @property
@@ -313,13 +323,15 @@ class RankProcesses:
         """Return whether every training rank is running and has finished a new step."""
         return all(
             rank.report.new_step_at is not None and rank.report.ended_at is None
-            for rank in self._training
+            for rank in self._training_ranks
         )
 
     @property
     def all_succeeded(self) -> bool:
         """Return whether this node has training ranks, and all have exited with code 0."""
-        return bool(self._training) and all(rank.report.exit_code == 0 for rank in self._training)
+        return bool(self._training_ranks) and all(
+            rank.report.exit_code == 0 for rank in self._training_ranks
+        )
 
     def reports(self) -> tuple[RankReport, ...]:
         reports = (rank.report for rank in self._ranks.values())
@@ -328,7 +340,8 @@ class RankProcesses:
         return tuple(reports)
 
     def verdict(self) -> MergedVerdict | None:
-        return merge_verdicts([rank.verdict for rank in self._training if rank.verdict])
+        """Return whether the ranks resumed correctly; None if none of them has checked that."""
+        return merge_verdicts([rank.verdict for rank in self._training_ranks if rank.verdict])
 
     def metrics(self) -> dict[str, float]:
         """Return the newest metrics of the job's last and first rank, if they run here."""
@@ -355,11 +368,12 @@ class RankProcesses:
 
     def ports(self) -> dict[int, int]:
         """Return the rank behind each port of this node, if the strategy gives ranks their own."""
-        return {
-            int(rank.order.peers[number].rpartition(":")[2]): number
-            for number, rank in self._ranks.items()
-            if rank.order.peers
-        }
+        rank_by_port = {}
+        for number, rank in self._ranks.items():
+            if rank.order.peers:
+                _host, _, port = rank.order.peers[number].rpartition(":")
+                rank_by_port[int(port)] = number
+        return rank_by_port
 
     def silent(self) -> dict[int, float]:
         """Return the seconds since each rank last reported a step or phase."""
@@ -388,7 +402,10 @@ class RankProcesses:
         }
 
     def read_status_pages(self, only_urgent: bool = False) -> None:
-        """Update the reports from the status pages. Urgent changes wake the coordinator."""
+        """Update the reports from the status pages. Urgent changes wake the coordinator.
+
+        With ``only_urgent``, skip the full reading of a rank that has only made routine steps.
+        """
         read = WatchedRank.follow if only_urgent else WatchedRank.read_status_page
         limits_silence = self._context.spec.timeouts.silence_s is not None
         previous = self._list_urgent_values()
@@ -420,7 +437,7 @@ class RankProcesses:
 
     @property
     def printed_bytes(self) -> int:
-        """The output of all earlier generations."""
+        """The number of bytes that the ranks of all earlier generations have printed."""
         return self._log_pump.closed_bytes
 
     def list_status_pages(self) -> list[Path]:
@@ -440,7 +457,9 @@ class RankProcesses:
         rank = self._ranks.get(number)
         if rank is None or rank.report.ended_at is not None:
             return None
-        return rank.status_page if rank.report.step and not rank.report.counted else None
+        # ``counted`` means that KeepStep has counted the steps, because the script reports none.
+        has_reported_step = rank.report.step and not rank.report.counted
+        return rank.status_page if has_reported_step else None
 
     # requests to running ranks
 
@@ -450,6 +469,7 @@ class RankProcesses:
                 rank.status_page.checkpoint_request = step
 
     def separate_replicas(self) -> None:
+        """Ask each rank to save its own replicated state, because the replicas may differ."""
         with contextlib.suppress(FileExistsError):
             # An exclusive creation follows no link.
             self._context.shm_files.separate_replicas().touch(exist_ok=False)
@@ -457,6 +477,7 @@ class RankProcesses:
         self._context.notify_change()
 
     def request_pause(self, step: int) -> None:
+        """Ask the ranks to pause at ``step``, or at the job's ``stop_at`` if that is earlier."""
         for rank in self._ranks.values():
             if rank.status_page is not None:
                 rank.status_page.pause_request = min(step, self._context.spec.stop_at or step)

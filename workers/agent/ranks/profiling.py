@@ -25,7 +25,7 @@ from workers.system.background import run_in_thread
 
 _log = logging.getLogger(__name__)
 POLL_S = 0.1
-# For storage.
+# Time limits and the pause between tries, for calls to storage.
 ACCEPT_S = 8.0
 UPLOAD_S = 600.0
 RETRY_S = 10.0
@@ -38,7 +38,7 @@ class ProfileCollector:
     def __init__(self, context: NodeContext, ranks: RankProcesses) -> None:
         self._context = context
         self._ranks = ranks
-        self._busy: set[int] = set()
+        self._busy_ranks: set[int] = set()
 
     async def accept(self, profile: Profile) -> None:
         """Record the request.
@@ -50,15 +50,15 @@ class ProfileCollector:
                 f"rank {profile.rank} reports no steps at the moment. "
                 "A profile needs a running script that calls run.step()"
             )
-        if profile.rank in self._busy:
+        if profile.rank in self._busy_ranks:
             raise ValueError(
                 f"rank {profile.rank} is already being profiled. Wait until that profile is ready"
             )
-        self._busy.add(profile.rank)
+        self._busy_ranks.add(profile.rank)
         try:
-            await run_in_thread(self._record, profile, limit_s=ACCEPT_S)
+            await run_in_thread(self._write_record, profile, limit_s=ACCEPT_S)
         except Exception as error:  # storage libraries raise many types
-            self._busy.discard(profile.rank)
+            self._busy_ranks.discard(profile.rank)
             raise ValueError(self._context.mask.text(_explain_store_failure(error))) from None
 
     async def take(self, profile: Profile) -> None:
@@ -66,22 +66,23 @@ class ProfileCollector:
         folder = self._context.tmp / f"trace-{profile.id}"
         link = self._context.shm_files.trace(profile.rank)
         try:
+            # The rank finds the folder for its trace through the link.
             folder.mkdir()
             link.unlink(missing_ok=True)
             link.symlink_to(folder)
             if await self._request_trace(profile):
                 profile = await run_in_thread(self._store, profile, folder, limit_s=UPLOAD_S)
             else:
-                profile = self._failed(profile, INTERRUPTED)
+                profile = self._mark_failed(profile, INTERRUPTED)
         except Exception as error:
-            profile = self._failed(profile, _explain_store_failure(error))
+            profile = self._mark_failed(profile, _explain_store_failure(error))
         finally:
-            self._busy.discard(profile.rank)
+            self._busy_ranks.discard(profile.rank)
             link.unlink(missing_ok=True)
             await run_in_thread(lambda: shutil.rmtree(folder, ignore_errors=True))
         while True:  # a user is waiting for the outcome
             try:
-                return await run_in_thread(self._record, profile)
+                return await run_in_thread(self._write_record, profile)
             except Exception as error:
                 _log.warning(
                     "cannot record the outcome of profile %s; trying again: %s", profile.id, error
@@ -89,6 +90,7 @@ class ProfileCollector:
                 await asyncio.sleep(RETRY_S)
 
     def _status_page(self, profile: Profile) -> StatusPage | None:
+        """Return the status page of the rank to profile; None if it does not train any more."""
         if self._ranks.generation != profile.generation:
             return None
         return self._ranks.training_status_page(profile.rank)
@@ -98,13 +100,14 @@ class ProfileCollector:
         status_page = self._status_page(profile)
         if status_page is None:
             return False
-        status_page.trace_request = True
+        status_page.trace_request = True  # the rank clears it when it is done
         while True:
             await asyncio.sleep(POLL_S)
             if not status_page.trace_request or self._status_page(profile) is None:
                 return not status_page.trace_request
 
     def _store(self, profile: Profile, folder: Path) -> Profile:
+        """Upload the trace that a rank has left in ``folder``, and return the updated profile."""
         steps, problem = read_rank_json(folder / RESULT, tuple[int | None, str | None])
         traces = [
             (path, suffix)
@@ -112,29 +115,31 @@ class ProfileCollector:
             for path in folder.rglob(f"*{suffix.removesuffix('.gz')}")
         ]
         if problem:
-            return self._failed(profile, problem)
+            return self._mark_failed(profile, problem)
         if not traces:
             remedy = "Check the rank's log, and the disk space on its node"
-            return self._failed(profile, f"the profiler wrote no trace. {remedy}")
+            return self._mark_failed(profile, f"the profiler wrote no trace. {remedy}")
         path, suffix = traces[0]
         name = profile.id + suffix
         chunks = LocalFolder(path.parent).read(path.name)
-        size = self._write(name, _gzip_chunks(chunks) if suffix.endswith(".gz") else chunks)
+        size = self._write_file(name, _gzip_chunks(chunks) if suffix.endswith(".gz") else chunks)
         return replace(profile, state=ProfileState.READY, steps=steps, file=name, bytes=size)
 
-    def _failed(self, profile: Profile, problem: str) -> Profile:
+    def _mark_failed(self, profile: Profile, problem: str) -> Profile:
         return replace(
             profile,
             state=ProfileState.FAILED,
             problem=self._context.mask.text(problem)[:PROBLEM_CHARACTERS],
         )
 
-    def _record(self, profile: Profile) -> None:
+    def _write_record(self, profile: Profile) -> None:
         data = json.dumps(asdict(profile), ensure_ascii=False).encode(errors="replace")
-        self._write(f"{profile.id}.json", iter([data]))
+        self._write_file(f"{profile.id}.json", iter([data]))
 
-    def _write(self, name: str, chunks: Iterator[bytes]) -> int:
-        return open_folder(self._context.spec.storage_url).child(FOLDER).write(name, chunks)[0]
+    def _write_file(self, name: str, chunks: Iterator[bytes]) -> int:
+        """Write a file to the job's profiles in storage, and return its size in bytes."""
+        size, _ = open_folder(self._context.spec.storage_url).child(FOLDER).write(name, chunks)
+        return size
 
 
 def _explain_store_failure(error: Exception) -> str:

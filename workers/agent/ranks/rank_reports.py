@@ -14,14 +14,15 @@ from workers.contract.protection import CountedUpdates
 WINDOW_S = 180.0  # recent times cover once to twice this much, or more if steps are slow
 _ZERO = StepTimes(0, 0.0)
 # A script may announce these at every step.
-_ROUTINE = (RankPhase.COMPILE, RankPhase.EVAL, RankPhase.SAVE)
+_ROUTINE_PHASES = (RankPhase.COMPILE, RankPhase.EVAL, RankPhase.SAVE)
 
 
 @dataclass(frozen=True)
 class StepTimeWindow:
-    """The ``recent`` times of a rank: its totals minus those at ``start``.
+    """A sliding window over a rank's step times, of which the rank only reports running totals.
 
-    It begins with the previous generation's, if there are any.
+    ``recent``: the totals now minus those at ``start``. At first, it is the previous generation's.
+    ``next_start``: the totals at which the window will begin, once enough steps have followed.
     """
 
     recent: StepTimes | None = None
@@ -32,11 +33,13 @@ class StepTimeWindow:
         """Return the window that ends at ``totals``."""
         if totals is None:
             return self
+        # Keep the previous generation's times until this one has made enough steps.
         if self.recent is not None and totals.steps < ENOUGH_STEPS <= self.recent.steps:
             return self
-        newest = _subtract_times(self.next_start, totals)
-        if newest.seconds - newest.between_steps >= WINDOW_S and newest.steps >= ENOUGH_STEPS:
-            return StepTimeWindow(newest, self.next_start, totals)
+        next_window = _subtract_times(self.next_start, totals)
+        in_steps_s = next_window.seconds - next_window.between_steps
+        if in_steps_s >= WINDOW_S and next_window.steps >= ENOUGH_STEPS:
+            return StepTimeWindow(next_window, self.next_start, totals)
         return StepTimeWindow(_subtract_times(self.start, totals), self.start, self.next_start)
 
 
@@ -86,22 +89,23 @@ def apply_status_page(report: RankReport, status_page: StatusView, await_step: i
 
 
 def apply_counted_steps(report: RankReport, counted: StatusView, await_step: int) -> RankReport:
-    """Return the report with the steps from the page for counted ones.
+    """Return the report of a script that reports no steps, with those that KeepStep counted.
 
-    If the script loaded no step, we wait only for its first.
+    ``await_step``: the first step that no earlier generation has finished. If the script loaded no
+    step, its count starts over, so its first step already counts as new.
     """
-    loaded = counted.restored if counted.restored_at else None
+    loaded_step = counted.restored if counted.restored_at else None
     new_step_at = report.new_step_at
     if not new_step_at:
         new_step_times = (at for step, at in counted.steps if step >= await_step)
-        new_step_at = min(new_step_times, default=None) if loaded else counted.first_step_at
+        new_step_at = min(new_step_times, default=None) if loaded_step else counted.first_step_at
     return replace(
         report,
         state=RankState.RUNNING if report.state == RankState.LAUNCHED else report.state,
         phase=RankPhase.STEP,
         phase_at=counted.first_step_at,
         counted=True,
-        loaded_step=loaded,
+        loaded_step=loaded_step,
         step=counted.step,
         step_at=counted.step_at,
         times=counted.times,
@@ -112,14 +116,17 @@ def apply_counted_steps(report: RankReport, counted: StatusView, await_step: int
 
 
 def find_updates(status_page: StatusView, counted: StatusView | None) -> CountedUpdates | None:
-    """Return the counted updates, unless a reported step or a restore has followed them."""
+    """Return the optimizer updates that KeepStep has counted on the page ``counted``.
+
+    Return None if there are none, or if the script has reported a step or a restore since.
+    """
     if counted is None or counted.step_at is None:
         return None
     if counted.step_at < max(status_page.step_at or 0.0, status_page.restored_at or 0.0):
         return None
-    loaded = counted.restored if counted.restored_at else None
+    loaded_step = counted.restored if counted.restored_at else None
     return CountedUpdates(
-        counted.step, loaded, counted.first_step_at or counted.step_at, counted.step_at
+        counted.step, loaded_step, counted.first_step_at or counted.step_at, counted.step_at
     )
 
 
@@ -130,7 +137,7 @@ def urgent_fields(report: RankReport) -> tuple[object, ...]:
         report.first_step_at,
         report.new_step_at,
         report.failed_at,
-        RankPhase.STEP if report.phase in _ROUTINE else report.phase,
+        RankPhase.STEP if report.phase in _ROUTINE_PHASES else report.phase,
         report.restored_at,
         report.nonfinite,
         report.nan_since,

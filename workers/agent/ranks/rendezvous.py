@@ -23,7 +23,7 @@ class RendezvousStores:
         self.secret = secrets.token_hex(16)
         self._send = send
         self._ports: dict[int, asyncio.Future[int]] = {}
-        self._blocks: dict[int, PortBlock] = {}
+        self._port_blocks: dict[int, PortBlock] = {}
 
     def __contains__(self, generation: int) -> bool:
         return generation in self._ports
@@ -40,19 +40,20 @@ class RendezvousStores:
             except ConnectionError:
                 block.free()
                 raise
-            self._blocks[generation] = block
+            self._port_blocks[generation] = block
             self._ports[generation] = asyncio.get_running_loop().create_future()
         return await asyncio.wait_for(asyncio.shield(self._ports[generation]), OPEN_TIMEOUT_S)
 
     def listens(self, generation: int, port: int) -> None:
+        """Record that the generation's store is listening, which ends the wait in ``open``."""
         pending_port = self._ports.get(generation)
         if pending_port is not None and not pending_port.done():
             pending_port.set_result(port)
 
     def ended(self, generation: int) -> None:
         """Forget a store that has exited, so that the next ``open`` starts a new one."""
-        if generation in self._blocks:
-            self._blocks.pop(generation).free()
+        if generation in self._port_blocks:
+            self._port_blocks.pop(generation).free()
         port = self._ports.pop(generation, None)
         if port is not None and not port.done():
             port.set_exception(ConnectionError("the rendezvous store exited before it was ready"))
@@ -62,6 +63,6 @@ class RendezvousStores:
         for port in self._ports.values():
             port.cancel()
         self._ports.clear()
-        for block in self._blocks.values():
+        for block in self._port_blocks.values():
             block.free()
-        self._blocks.clear()
+        self._port_blocks.clear()

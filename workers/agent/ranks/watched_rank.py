@@ -33,12 +33,17 @@ from workers.evidence.liveness import LivenessTracker
 from workers.logs.fatal_lines import FatalLineBuffer
 from workers.system.disks import describe_full_disks
 
-REPORT_AGE_S = 1.0  # at most, while no coordinator asks for a status
+REPORT_AGE_S = 1.0  # a report gets at most this old while no coordinator asks for a status
+SUCCESS_TAIL_CHARACTERS = 1000  # of the last output of a rank that exits with code 0
 
 
 @dataclass
 class WatchedRank:
-    """Keeps a rank's report up to date from its status page and its exit."""
+    """Keeps a rank's report up to date from its status page and its exit.
+
+    A script that calls ``run.step`` shows its steps on ``status_page``. For one that does not,
+    KeepStep counts the optimizer's updates on ``counted_page``.
+    """
 
     report: RankReport
     order: LaunchOrder
@@ -52,44 +57,50 @@ class WatchedRank:
     problem: str | None = None  # the first invalid value on its status page
     is_terminated: bool = False  # see ``StatusPage.mark_terminated``
     verdict: MergedVerdict | None = None
-    # From the last complete reading
+    # The last full reading sets these.
     _read_at: float = 0.0
-    _outline: object = None
-    _stage: object = None  # what the rank showed besides its step
-    _stepping: StatusPage | None = None  # the page whose further steps are routine
+    _last_outline: object = None  # see ``_read_outline``
+    _state_besides_step: object = None  # a change of it is a sign of life
+    _stepping_page: StatusPage | None = None  # the page whose further steps are routine
 
     def follow(self) -> None:
-        """Like ``read_status_page``, but routine steps only count as signs of life.
+        """Update the report if something urgent has changed, or if the report is old.
 
-        They reach the report with the next reading.
+        Otherwise only record new steps as signs of life, which is cheaper than a full reading.
         """
         outline = self._read_outline()
-        may_have_changed = outline is None or outline != self._outline
+        may_have_changed = outline is None or outline != self._last_outline
         is_due = time.monotonic() - self._read_at > REPORT_AGE_S
         if self.status_page is None or may_have_changed or is_due:
             self.read_status_page()
             return
-        if self._stepping is not None:
-            self.signs.show((self._stepping.step or None, self._stage))
+        if self._stepping_page is not None:
+            self.signs.show((self._stepping_page.step or None, self._state_besides_step))
         self.signs.count(self.status_page.batches, self.signs.thread)
         self._read_verdict()
 
     def _read_outline(self) -> object:
-        """Return a value that changes with all that is urgent; None if that takes a full read."""
+        """Return a cheap summary of the rank that changes whenever something urgent does.
+
+        Return None if only a full reading can tell.
+        """
         report = self.report
         pages = [page for page in (self.status_page, self.counted_page) if page]
         if report.failed_at or report.phase is RankPhase.RESTORE:
             return None
         if any(page.is_truncated for page in pages):
             return None
-        if not report.reports_steps and self.counted_page is None and self._read_counted():
+        # The first counted step has just appeared.
+        if not report.reports_steps and self.counted_page is None and self._read_counted_steps():
             return None
         try:
             protection = read_rank_file(self._protection_file)
         except OSError:
             protection = None
+        # A new step is urgent, except on the page whose steps have become routine.
         outlines = [
-            (page.read_outline(), None if page is self._stepping else page.step) for page in pages
+            (page.read_outline(), None if page is self._stepping_page else page.step)
+            for page in pages
         ]
         return protection, outlines
 
@@ -102,26 +113,27 @@ class WatchedRank:
         report = self.report
         # First, so that a change during this reading leads to another.
         outline = self._read_outline()
-        self._outline = None
+        self._last_outline = None
         status_page = self._read_view()
         if status_page is None:
             return
         self.is_terminated = status_page.is_terminated
         self._read_verdict()
-        counted = None if status_page.reports_steps else self._read_counted()
+        counted = None if status_page.reports_steps else self._read_counted_steps()
         updates = find_updates(status_page, counted)
         # After a stage with reported steps, updates are not the job's steps.
         if status_page.step or status_page.restored_at:
             counted = None
+        # Forget the counted steps of earlier readings once they no longer apply.
         if report.counted and counted is None:
             report = report.without_counted_steps()
             self.window = StepTimeWindow()
-        shown = apply_status_page(report, status_page, self.order.await_step)
+        new_report = apply_status_page(report, status_page, self.order.await_step)
         if counted:
-            shown = apply_counted_steps(shown, counted, self.order.await_step)
-        # It counts as a sign of life, because a large resize takes minutes.
+            new_report = apply_counted_steps(new_report, counted, self.order.await_step)
+        # Progress within a restore is a sign of life, because a large resize takes minutes.
         restore_progress = status_page.progress if status_page.phase is RankPhase.RESTORE else None
-        self._stage = (
+        self._state_besides_step = (
             status_page.generation,
             status_page.phase,
             status_page.phase_at,
@@ -130,14 +142,15 @@ class WatchedRank:
             status_page.failed_at,
             restore_progress,
         )
-        stepping = self.counted_page if updates or counted else self.status_page
-        self._stepping = stepping if shown.new_step_at else None
-        self._outline = outline
+        page_with_steps = self.counted_page if updates or counted else self.status_page
+        # After the first step that no earlier generation has finished, further ones are routine.
+        self._stepping_page = page_with_steps if new_report.new_step_at else None
+        self._last_outline = outline
         self._read_at = time.monotonic()
-        self.signs.show((updates.step if updates else shown.step, self._stage))
+        self.signs.show((updates.step if updates else new_report.step, self._state_besides_step))
         self.signs.count(status_page.progress, status_page.thread)
-        self.window = self.window.moved(shown.times)
-        self._complete_report(shown, updates, had_failed=report.failed_at is not None)
+        self.window = self.window.moved(new_report.times)
+        self._complete_report(new_report, updates, had_failed=report.failed_at is not None)
 
     def _read_view(self) -> StatusView | None:
         """Open and read the status page. Return None if this generation has no valid one."""
@@ -158,7 +171,7 @@ class WatchedRank:
             self.problem = self.problem or "a step, a phase or a time is impossible"
             return None
         self.problem = self.problem or view.problem
-        if view.generation != self.report.generation:
+        if view.generation != self.report.generation:  # an earlier rank has left this page
             self.status_page = None
             return None
         return view
@@ -189,10 +202,10 @@ class WatchedRank:
             self.report = replace(self.report, last_words=last_words)
 
     def link_status_page(self) -> None:
-        """Give a removed status page its name back, for code that opens it later.
+        """After a cleaner has removed the status page, put a link to an open descriptor there.
 
-        The processes that have mapped it would miss a copy. The rank's descriptor comes first,
-        because a job with a Unix user cannot open those of its agent.
+        A copy would not do, because the processes that have mapped the page would not write to it.
+        We prefer the rank's descriptor: a job with a Unix user cannot open those of its agent.
         """
         path = NodeFiles(self.shm).status_page(self.report.rank)
         for pid in (self.report.pid, os.getpid()):
@@ -203,7 +216,10 @@ class WatchedRank:
                         return
 
     def _read_verdict(self) -> None:
-        """Read the verdict. Call it after the status page, so no step is reported before it."""
+        """Read the rank's verdict on whether it has resumed correctly, once it has one.
+
+        Call it after reading the status page, so that no step is reported before its verdict.
+        """
         if self.verdict is not None or self.order.restore.source is Source.NONE:
             return
         verdict = read_verdict(self.shm, self.report.rank, self.report.generation)
@@ -211,7 +227,7 @@ class WatchedRank:
             compared = 0 if verdict.step is None else 1
             self.verdict = MergedVerdict(verdict, self.report.rank, answered=1, compared=compared)
 
-    def _read_counted(self) -> StatusView | None:
+    def _read_counted_steps(self) -> StatusView | None:
         """Return the steps that were counted in this generation, if any."""
         with contextlib.suppress(OSError, ValueError):
             page = self.counted_page or StatusPage.open(
@@ -224,16 +240,16 @@ class WatchedRank:
         return None
 
     def record_exit(self, at: float, code: int, tail: str) -> None:
-        """Complete the report.
+        """Complete the report of a rank that has ended at the time ``at``.
 
-        ``code`` is negative for a signal; ``tail`` is the rank's last output.
+        ``code`` is negative for a signal. ``tail`` is the rank's last output.
         """
         self.read_status_page()
         error = self.report.error
         if code == 0 and error is not None and error.type == NestedLauncher.__name__:
             code = 1  # a training was refused, and a shell's `wait` hides that
         if code == 0 and self.is_terminated and not self.report.signaled_by_us:
-            # As from a node that shuts down; the script has left its loop early.
+            # A SIGTERM from elsewhere, as at a node's shutdown, ended the script's loop early.
             code = -signal.SIGTERM
         disk_full = self.report.disk_full or None
         may_lack_space = disk_full is None and code > 0 and not self.report.signaled_by_us
@@ -244,7 +260,7 @@ class WatchedRank:
             exit_code=code if code >= 0 else None,
             signal=-code if code < 0 else None,
             error=read_error(NodeFiles(self.shm).error(self.report.rank)),
-            tail=tail if code != 0 else tail[-1000:],
+            tail=tail if code != 0 else tail[-SUCCESS_TAIL_CHARACTERS:],
             os_state=None,
             oom_killed=self.signs.oom_killed() if code != 0 else None,
             disk_full=describe_full_disks(self.folders) if may_lack_space else disk_full,

@@ -34,7 +34,8 @@ class _LineageRecord:
 class SnapshotInheritance:
     """Inherits snapshots, and records which history the node's snapshots belong to.
 
-    ``lineage``: of the snapshots in ``shm``; None if no rank has restored there.
+    ``lineage``: the generation that wrote the snapshots in ``shm``, and the step that it restored.
+    It is None if no rank has restored there.
     """
 
     def __init__(self, shm: Path, node_name: str) -> None:
@@ -61,10 +62,11 @@ class SnapshotInheritance:
 
     def _list_candidates(self, spec: GroupSpec) -> list[tuple[SnapshotLineage, Path]]:
         """Return this node's folders of earlier attempts with their lineages, newest first."""
+        # A node's folder is named JOB.ATTEMPT.INDEX@OWNER.
         node_key, _, owner = self._shm.name.partition("@")
         candidates = []
         for folder in self._shm.parent.glob(f"{spec.job_id}.*@{owner}"):
-            if is_own_folder(folder) and _is_before(folder, spec.attempt):
+            if is_own_folder(folder) and _is_of_earlier_attempt(folder, spec.attempt):
                 lineage = self._read_lineage(folder)
                 if lineage:
                     candidates.append((lineage, folder))
@@ -84,28 +86,29 @@ class SnapshotInheritance:
         self.record(SnapshotLineage((attempt, generation), parent, restored))
 
     def drop(self, ranks: Sequence[int], successor: SnapshotLineage | None) -> None:
-        """Remove what is not part of the history of ``successor``.
+        """Remove the snapshots, copies and parity that are newer than what ``successor`` restored.
 
-        Call it after a survey, while no rank runs.
+        If it restored nothing, remove all state. Call it after a survey, while no rank runs.
         """
-        step = successor.restored if successor else 0
-        discard_newer(self._shm, ranks, step)
-        drop_newer_copies(self._shm, step)
-        drop_parity(self._shm, lambda head: head.step <= step)
-        if step:
+        restored_step = successor.restored if successor else 0
+        discard_newer(self._shm, ranks, restored_step)
+        drop_newer_copies(self._shm, restored_step)
+        drop_parity(self._shm, lambda header: header.step <= restored_step)
+        if restored_step:
             return
         files = NodeFiles(self._shm)
-        state = (
+        state_patterns = (
             files.snapshot("*", "*"),
             files.sketch("*", "*"),
             files.finished_stage("*"),
             files.replica_digests("*"),
         )
-        for pattern in state:
+        for pattern in state_patterns:
             for path in self._shm.glob(pattern.name):
                 remove_own(path)
 
     def record(self, lineage: SnapshotLineage | None) -> None:
+        """Set ``lineage``, and write it beside the snapshots. If that fails, remove the file."""
         self.lineage = lineage
         file = NodeFiles(self._shm).lineage()
         if lineage is not None:
@@ -116,14 +119,17 @@ class SnapshotInheritance:
         remove_own(file)  # no attempt inherits a folder without it
 
     def _read_lineage(self, folder: Path) -> SnapshotLineage | None:
+        """Return the lineage that ``folder`` records; None if it has none, or another node's."""
         try:
             record: _LineageRecord = read_rank_json(NodeFiles(folder).lineage(), _LineageRecord)
         except (OSError, ValueError):
             return None
-        return record.lineage if _identify(record.node_name) == _identify(self._node_name) else None
+        if _normalize_node_name(record.node_name) != _normalize_node_name(self._node_name):
+            return None
+        return record.lineage
 
 
-def _identify(node_name: str) -> str:
+def _normalize_node_name(node_name: str) -> str:
     """Return the name under which a node recognizes its snapshots.
 
     The built-in cluster has its own shared memory, and its node local-1 takes the machine's name
@@ -138,7 +144,7 @@ def _has_snapshots(folder: Path, ranks: Sequence[int]) -> bool:
     return any(any(folder.glob(NodeFiles(folder).snapshot(rank, "*").name)) for rank in ranks)
 
 
-def _is_before(folder: Path, attempt: int) -> bool:
+def _is_of_earlier_attempt(folder: Path, attempt: int) -> bool:
     """Return whether a folder belongs to an earlier attempt.
 
     A late call can create an agent of an attempt that has ended. It must not touch a later one.
@@ -148,10 +154,14 @@ def _is_before(folder: Path, attempt: int) -> bool:
 
 
 def _reduce_to_state(folder: Path, lineage: SnapshotLineage) -> None:
-    """Remove all that concerns only the old processes, and all links and pipes. Raises OSError."""
+    """Remove all but the training state and the metrics from a lost attempt's folder.
+
+    Links and pipes go too. What its inbox has received is kept as copies. Raises OSError.
+    """
     files = NodeFiles(folder)
-    received = read_backups(folder, lineage.generation[1])
-    state = (
+    _attempt, generation = lineage.generation
+    received = read_backups(folder, generation)
+    files_to_keep = (
         files.snapshot("*", "*"),
         files.parity("*", "*"),
         files.sketch("*", "*"),
@@ -160,10 +170,10 @@ def _reduce_to_state(folder: Path, lineage: SnapshotLineage) -> None:
         files.replica_digests("*"),
         files.lineage(),
     )
-    patterns = [path.name for path in state]
-    copies = set(filter(is_own_folder, folder.glob(files.copies("*").name)))
-    paths = {path for parent in (folder, *copies) for path in parent.iterdir()}
-    for path in paths - copies:
+    patterns = [path.name for path in files_to_keep]
+    copy_folders = set(filter(is_own_folder, folder.glob(files.copies("*").name)))
+    paths = {path for parent in (folder, *copy_folders) for path in parent.iterdir()}
+    for path in paths - copy_folders:
         if path.is_symlink() or not path.is_file() or not any(map(path.match, patterns)):
             remove_own(path)
     with contextlib.suppress(OSError):  # shared memory is full

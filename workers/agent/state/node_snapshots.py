@@ -43,11 +43,16 @@ class NodeSnapshots:
         self.reset_for_new_ranks()
 
     def reset_for_new_ranks(self) -> None:
-        """Replace all that depends on the active nodes. To count as stopped, we need a survey."""
+        """Replace all that depends on the active nodes.
+
+        The node does not count as stopped again until it has taken a new survey.
+        """
         context = self._context
         spec = context.spec
         ranks = context.training_ranks
-        self.survey = SnapshotSurvey(context.shm, ranks, spec.world_size, spec.first_generation - 2)
+        # Before their first launch, the ranks are at ``first_generation - 1``. This is even lower.
+        never_surveyed = spec.first_generation - 2
+        self.survey = SnapshotSurvey(context.shm, ranks, spec.world_size, never_surveyed)
         self.staging = CheckpointStager(
             context.shm, ranks, spec.world_size, spec.timeouts.start_s, context.storage.reading
         )
@@ -85,6 +90,7 @@ class NodeSnapshots:
         else:
             self.allow_restore(order)
         self._close_relay()
+        # After a resize, the new ranks read pieces of the old ranks' state from their holders.
         if order.holders and order.restore.world_size:
             self._relay = PieceRelay(self._context.shm, order.holders, order.restore.world_size)
 
@@ -94,10 +100,11 @@ class NodeSnapshots:
         shm = self._context.shm
         ranks = self._context.training_ranks
         restore = order.restore
-        restored = restore.reached_step if restore.source in (Source.MEMORY, Source.PEER) else 0
+        is_from_snapshot = restore.source in (Source.MEMORY, Source.PEER)
+        restored = restore.reached_step if is_from_snapshot else 0
 
         discard_newer(shm, ranks, restored)
-        if restore.held_step is not None:
+        if restore.held_step is not None:  # it becomes a checkpoint if the resume differs
             pin_snapshots(shm, ranks, restore.held_step)
         prune_copies(shm, ranks, spec.world_size, restored or restore.step)
 

@@ -30,7 +30,7 @@ from workers.system.unix_users import folder_of_user, list_user_folders
 CHUNK_BYTES = 64 << 20
 MAX_HOLE_BYTES = 4 << 30  # in all files of a user; the metrics of a rank have 8 MiB
 INCOMPLETE = "incomplete"  # the name of a folder while it is copied
-_MARK = re.compile(rf"({JOB}\.\d+)\.\d+@.+")
+_NODE_FOLDER_NAME = re.compile(rf"({JOB}\.\d+)\.\d+@.+")
 
 
 @dataclass(frozen=True)
@@ -45,25 +45,25 @@ class KeptFolder:
 class SnapshotParking:
     """Copies a node's snapshots between shared memory and disk.
 
-    ``shm``, ``cache``: the roots of this process's user.
+    ``shm`` and ``cache`` are the folders of this process's user in shared memory and on disk.
     """
 
     def __init__(self, node_name: str, shm: Path, cache: Path) -> None:
         self._node_name = node_name
         self._shm = shm
         self._cache = cache
-        self._parked = cache / f"snapshots-{node_name}"
+        self._parking_folder = cache / f"snapshots-{node_name}"
         self._hole_bytes: Counter[int] = Counter()  # by user
         self._written_bytes = 0
 
     def list_in_memory(self) -> list[KeptFolder]:
         """Return the folders of all nodes that use this shared memory."""
-        roots = dict(list_user_folders(self._shm))
+        uid_by_root = dict(list_user_folders(self._shm))
         if is_own_folder(self._shm):
-            roots[self._shm] = os.geteuid()
+            uid_by_root[self._shm] = os.geteuid()
         folders = []
-        for root, uid in roots.items():
-            with suppress(OSError), _rights_of(uid):
+        for root, uid in uid_by_root.items():
+            with suppress(OSError), _use_rights_of(uid):
                 folders += [
                     folder
                     for folder in _list_folders(root, uid)
@@ -80,7 +80,7 @@ class SnapshotParking:
         ]
 
     def _is_of_this_node(self, folder: KeptFolder) -> bool:
-        with _rights_of(folder.uid):
+        with _use_rights_of(folder.uid):
             return SnapshotInheritance(folder.path, self._node_name).lineage is not None
 
     def park(self, folder: KeptFolder, check_time: Callable[[], None]) -> None:
@@ -89,14 +89,15 @@ class SnapshotParking:
         ``check_time`` is called often, and may raise to give up. Raises OSError.
         """
         make_private(self._cache)
-        incomplete = self._parked / str(folder.uid) / INCOMPLETE
+        # Copy under a temporary name, so that a reboot never leaves a half-copied folder.
+        incomplete = self._parking_folder / str(folder.uid) / INCOMPLETE
         shutil.rmtree(incomplete, ignore_errors=True)
         try:
-            with _rights_of(folder.uid):
+            with _use_rights_of(folder.uid):
                 names = _list_files(folder.path)
             for name in names:
                 check_time()
-                with _rights_of(folder.uid):
+                with _use_rights_of(folder.uid):
                     descriptor = os.open(
                         folder.path / name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
                     )
@@ -123,6 +124,7 @@ class SnapshotParking:
             while chunk := source.read(CHUNK_BYTES):
                 check_time()
                 disk = shutil.disk_usage(path.parent)
+                # The first chunk's worth of data may go even to a disk that is nearly full.
                 is_large = self._written_bytes + len(chunk) >= CHUNK_BYTES
                 if is_large and disk.free < FREE_SHARE * disk.total:
                     raise OSError(f"the disk of {self._cache} is nearly full")
@@ -133,8 +135,12 @@ class SnapshotParking:
     def list_parked(self) -> list[KeptFolder]:
         if not is_own_folder(self._cache):
             return []
-        users = self._parked.glob("[0-9]*")
-        return [folder for user in users for folder in _list_folders(user, int(user.name))]
+        user_folders = self._parking_folder.glob("[0-9]*")
+        return [
+            folder
+            for user_folder in user_folders
+            for folder in _list_folders(user_folder, int(user_folder.name))
+        ]
 
     def put_back(self, folder: KeptFolder) -> None:
         """Copy a parked folder to shared memory, unless it is still there. Raises OSError."""
@@ -143,24 +149,24 @@ class SnapshotParking:
         if folder.uid != os.geteuid():
             root = folder_of_user(self._shm, folder.uid)
             claim_folder(root, folder.uid, FileUser.from_uid(folder.uid).gid)
-            # As ``record_group`` does, for the search for orphans.
+            # Like ``record_group``, leave an empty folder as a record for the search for orphans.
             (self._shm / folder.path.name).mkdir(exist_ok=True)
         else:
-            # An empty one is such a record, for another user who has chosen this name.
+            # An empty folder of that name is only such a record, for another user's folder.
             with suppress(OSError):
                 (root / folder.path.name).rmdir()
         if not os.path.lexists(root / folder.path.name):
             _copy_to_memory(folder, root / f"{INCOMPLETE}-{self._node_name}")
 
 
-def _rights_of(uid: int) -> AbstractContextManager[None]:
+def _use_rights_of(uid: int) -> AbstractContextManager[None]:
     return file_rights_of(None if uid == os.geteuid() else FileUser.from_uid(uid))
 
 
 def _list_folders(root: Path, uid: int) -> list[KeptFolder]:
     folders = []
     for path in root.iterdir():
-        mark = _MARK.fullmatch(path.name)
+        mark = _NODE_FOLDER_NAME.fullmatch(path.name)
         if mark and not path.is_symlink():
             folders.append(KeptFolder(path, key=mark[1], uid=uid))
     return folders
@@ -182,17 +188,21 @@ def _list_files(folder: Path) -> list[Path]:
 
 
 def _copy_to_memory(folder: KeptFolder, incomplete: Path) -> None:
+    """Copy a parked folder to ``incomplete``, then give the copy the folder's name.
+
+    We read with our own rights, and write with those of the folder's user.
+    """
     try:
-        with _rights_of(folder.uid):
+        with _use_rights_of(folder.uid):
             shutil.rmtree(incomplete, ignore_errors=True)
             incomplete.mkdir(mode=0o700)
         for name in _list_files(folder.path):
-            with (folder.path / name).open("rb") as source, _rights_of(folder.uid):
+            with (folder.path / name).open("rb") as source, _use_rights_of(folder.uid):
                 (incomplete / name).parent.mkdir(exist_ok=True)
                 with (incomplete / name).open("xb") as target:
                     shutil.copyfileobj(source, target)
-        with _rights_of(folder.uid):
+        with _use_rights_of(folder.uid):
             incomplete.rename(incomplete.with_name(folder.path.name))
     finally:
-        with _rights_of(folder.uid):
+        with _use_rights_of(folder.uid):
             shutil.rmtree(incomplete, ignore_errors=True)

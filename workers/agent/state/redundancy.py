@@ -30,7 +30,8 @@ RECEIVING_S = 1.0  # with short steps, the inbox lags behind the slots even whil
 class RedundancyManager:
     """Runs rounds, feeds a copy holder, and knows what a failure would cost.
 
-    Other threads may call ``changed``.
+    In a round, the agents agree on a step that all ranks keep, and protect it with parity. A job
+    on one node sends its snapshots to a copy holder instead. Other threads may call ``changed``.
     """
 
     def __init__(
@@ -43,15 +44,15 @@ class RedundancyManager:
         self._context = context
         self._ranks = ranks
         self._inbox = inbox
-        self._changed = changed
+        self._notify_change = changed
         self.rounds: RoundRunner | None = None
         self._has_parity = False
-        self._restored: int | None = None  # until a newer step is safe
+        self._restored_step: int | None = None  # None once a newer step is safe
         self._position: RoundPosition | None = None  # while a generation runs
-        self._holder: PeerAddress | None = None
-        self._lifeline = threading.Event()
+        self._copy_holder: PeerAddress | None = None
+        self._lifeline = threading.Event()  # setting it closes our lifeline to the copy holder
         self._sender: CopySender | None = None
-        self._copied_step = 0  # by the senders of earlier generations
+        self._copied_step = 0  # the newest that the senders of earlier generations have copied
         self._snapshot_bytes = 0  # of all ranks
 
     def begin(self, order: LaunchOrder, restored: int, parity: ParityWriter) -> None:
@@ -62,9 +63,9 @@ class RedundancyManager:
         self.end()
         ranks = self._ranks
         self._has_parity = bool(order.parity_group)
-        self._restored = restored or None
+        self._restored_step = restored or None
         RoundFiles(self._context.shm).clear()
-        stripes = len(order.parity_group)
+        stripe_count = len(order.parity_group)
         self._position = RoundPosition(
             order.generation,
             restored,
@@ -72,7 +73,7 @@ class RedundancyManager:
             self._context.spec.world_size,
             order.parent,
             order.children,
-            stripes,
+            stripe_count,
         )
         if self._context.spec.processes > 1:
             self.rounds = RoundRunner(
@@ -82,7 +83,7 @@ class RedundancyManager:
                 ranks.finished_step,
                 self._warn,
             )
-        if self._copied_step > restored:
+        if self._copied_step > restored:  # the restart has undone that step
             self._copied_step = 0
         self._start_sender()
 
@@ -91,13 +92,14 @@ class RedundancyManager:
             self.rounds.end()
         self._end_sender()
         self.rounds = None
-        self._restored = None
+        self._restored_step = None
         self._position = None
 
     def send_copies(self, holder: PeerAddress | None, incarnation: str) -> None:
-        if holder != self._holder:
+        """Send the snapshots to this copy holder from now on. With None, stop sending them."""
+        if holder != self._copy_holder:
             self._end_sender()
-            self._holder = holder
+            self._copy_holder = holder
             self._copied_step = 0
             self._lifeline.set()
             if holder is not None:
@@ -107,24 +109,27 @@ class RedundancyManager:
     def copy_status(self) -> CopyStatus:
         return CopyStatus(
             bytes=self._snapshot_bytes,
-            to=self._holder,
+            to=self._copy_holder,
             problem=self._sender.problem if self._sender else None,
         )
 
     def _start_sender(self) -> None:
+        """Start to send snapshots, if a generation runs on a single node and has a copy holder."""
         ranks = self._ranks
         position = self._position
-        if position and self._holder and len(self._context.spec.nodes) == 1:
-            overtaken = partial(
-                asyncio.get_running_loop().call_soon_threadsafe, self._start_own_rounds, position
+        if position and self._copy_holder and len(self._context.spec.nodes) == 1:
+            on_overtaken = partial(
+                asyncio.get_running_loop().call_soon_threadsafe,
+                self._start_single_process_rounds,
+                position,
             )
             self._sender = CopySender(
                 self._context.shm,
                 position,
-                self._holder,
+                self._copy_holder,
                 lambda: self.rounds,
                 ranks.finished_step,
-                overtaken,
+                on_overtaken,
             )
 
     def _end_sender(self) -> None:
@@ -134,9 +139,10 @@ class RedundancyManager:
         self._sender = None
 
     def _find_copied_step(self) -> int:
+        """Return the newest step that we have sent completely to the copy holder, or 0."""
         return max(self._copied_step, self._sender.step if self._sender else 0)
 
-    def _start_own_rounds(self, position: RoundPosition) -> None:
+    def _start_single_process_rounds(self, position: RoundPosition) -> None:
         """Start rounds for a job with a single process.
 
         It needs them only if it overwrites its snapshots faster than they are sent.
@@ -154,23 +160,26 @@ class RedundancyManager:
 
         Then the snapshots from before a change of nodes only fill the memory.
         """
-        if self._restored is None or not self._ranks.all_training:
+        if self._restored_step is None or not self._ranks.all_training:
             return False
-        call = self.rounds.call if self.rounds else None
+        round_call = self.rounds.call if self.rounds else None
         if len(self._context.spec.nodes) == 1:
             safe_step = self.safe_steps().in_memory or 0
-        else:
-            safe_step = call.protected if call else 0
-        if safe_step > self._restored:
-            self._restored = None
-        return self._restored is None
+        else:  # with several nodes, the rounds decide which step is safe
+            safe_step = round_call.protected if round_call else 0
+        if safe_step > self._restored_step:
+            self._restored_step = None
+        return self._restored_step is None
 
     def _warn(self, text: str) -> None:
         self._context.notes.add(0, EventReason.SNAPSHOTS_DEGRADED, text)
-        self._changed()
+        self._notify_change()
 
     def reports(self) -> tuple[RankReport, ...]:
-        """Return the ranks' reports. The first one also has the node's safe steps."""
+        """Return the ranks' reports. The first one also has the node's safe steps.
+
+        On the way, tell the sender of copies how long a step takes.
+        """
         reports = self._ranks.reports()
         if self._sender is not None:
             self._sender.step_s = max(
@@ -182,27 +191,30 @@ class RedundancyManager:
 
     def safe_steps(self) -> SafeSteps:
         """Return what this node knows about the steps that a restart would find."""
-        ranks = self._ranks
-        call = self.rounds.call if self.rounds else None
-        finished = ranks.finished_step()
-        held = [self._read_snapshot_sizes(rank) for rank in self._context.training_ranks]
-        self._snapshot_bytes = sum(max(sizes.values(), default=0) for sizes in held)
-        if call is None:
-            newest = min((max(steps, default=0) for steps in held), default=None)
-            oldest = max((min(steps, default=0) for steps in held), default=0)
-            return SafeSteps(finished, in_memory=newest, on_peers=self._find_received_step(oldest))
+        round_call = self.rounds.call if self.rounds else None  # the newest decision of the rounds
+        finished_step = self._ranks.finished_step()
+        # For each rank: the bytes of its snapshots, by step.
+        snapshots = [self._read_snapshot_sizes(rank) for rank in self._context.training_ranks]
+        self._snapshot_bytes = sum(max(sizes.values(), default=0) for sizes in snapshots)
+        if round_call is None:
+            newest_of_all_ranks = min((max(steps, default=0) for steps in snapshots), default=None)
+            oldest_of_all_ranks = max((min(steps, default=0) for steps in snapshots), default=0)
+            on_peers = self._find_received_step(oldest_of_all_ranks)
+            return SafeSteps(finished_step, in_memory=newest_of_all_ranks, on_peers=on_peers)
 
-        def if_held(step: int) -> int:
-            if all(step in steps for steps in held):
+        def confirm_step(step: int) -> int:
+            """Return ``step`` if all ranks here still have it, and 0 if it is lost."""
+            if all(step in steps for steps in snapshots):
                 return step
             # A newer step may have replaced it since we read the call.
-            return step if self.rounds and self.rounds.call != call else 0
+            return step if self.rounds and self.rounds.call != round_call else 0
 
-        return SafeSteps(
-            finished,
-            in_memory=if_held(call.verdict.agreed),
-            on_peers=if_held(call.protected) if self._has_parity else self._find_copied_step(),
-        )
+        in_memory = confirm_step(round_call.verdict.agreed)
+        if self._has_parity:
+            on_peers = confirm_step(round_call.protected)
+        else:
+            on_peers = self._find_copied_step()
+        return SafeSteps(finished_step, in_memory=in_memory, on_peers=on_peers)
 
     def _read_snapshot_sizes(self, rank: int) -> dict[int, int]:
         """Return the bytes of a rank's complete snapshots, by step."""
@@ -212,7 +224,9 @@ class RedundancyManager:
     def _find_received_step(self, oldest: int) -> int | None:
         """Return the newest step that the previous node's ranks have all sent here.
 
-        Return 0 if it is older than this node's ``oldest``.
+        Return 0 if they have stopped sending: their step is older than this node's ``oldest``
+        snapshot, and nothing has arrived lately. For a job on one node, return the newest step that
+        its copy holder has.
         """
         spec = self._context.spec
         if len(spec.nodes) < 2:

@@ -24,7 +24,7 @@ class RestoreTester:
 
     def __init__(self, shm: Path) -> None:
         self._shm = shm
-        self._over: asyncio.Future[None] | None = None  # of the running test
+        self._end_request: asyncio.Future[None] | None = None  # only while a test runs
 
     async def run(
         self, url: str, step: int, ranks: Sequence[int], world_size: int
@@ -33,35 +33,35 @@ class RestoreTester:
 
         Returns None if another test is running, or if this one was ended or timed out.
         """
-        if self._over is not None:
+        if self._end_request is not None:
             return None
-        begun = time.monotonic()
+        started_at = time.monotonic()
         abandoned = threading.Event()
-        over = asyncio.get_running_loop().create_future()
-        self._over = over
+        end_request = asyncio.get_running_loop().create_future()
+        self._end_request = end_request
         reading = asyncio.create_task(
             run_in_thread(try_restoring_share, url, self._shm, step, ranks, world_size, abandoned)
         )
         try:
             await asyncio.wait(
-                (reading, over), timeout=TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED
+                (reading, end_request), timeout=TIMEOUT_S, return_when=asyncio.FIRST_COMPLETED
             )
-            if over.done() or not reading.done():
+            if end_request.done() or not reading.done():
                 return None
-            return RestoreTestResult(time.monotonic() - begun, compared=reading.result())
+            return RestoreTestResult(time.monotonic() - started_at, compared=reading.result())
         except Exception as error:  # storage libraries raise many types
             problem = classify_read_error(error)
             return RestoreTestResult(
-                time.monotonic() - begun,
+                time.monotonic() - started_at,
                 problem.text,
                 damaged=problem.why is RestoreRejection.DAMAGED,
             )
         finally:
-            self._over = None
+            self._end_request = None
             abandoned.set()
             reading.cancel()
 
     def end(self) -> None:
         """End the running test, because the ranks are stopping."""
-        if self._over is not None and not self._over.done():
-            self._over.set_result(None)
+        if self._end_request is not None and not self._end_request.done():
+            self._end_request.set_result(None)

@@ -63,7 +63,7 @@ class ShareWrite:
 
 
 class ShareWriter:
-    """Writes the shares of one node."""
+    """Writes one node's share of each checkpoint, which is the state of its ranks."""
 
     def __init__(
         self,
@@ -109,6 +109,7 @@ class ShareWriter:
         return await self._wait_for(writing)
 
     async def _wait_for(self, writing: ShareWrite) -> list[NodeShare]:
+        """Return the result of a write. Raises StateError as soon as it is abandoned."""
         work = writing.work
         assert work is not None
         abandoned = asyncio.create_task(writing.abandoned.wait())
@@ -127,7 +128,7 @@ class ShareWriter:
                 self._writing = None
 
     async def add_sketches(self, order: WriteShare, is_training: Callable[[], bool]) -> None:
-        """Add the ranks' sketches to a written share.
+        """Add the ranks' sketches, against which a resume is verified, to a written share.
 
         Those of a step that has not finished yet follow in the background.
         """
@@ -136,21 +137,28 @@ class ShareWriter:
         checkpoint_name = folder_name(order.step, spec.attempt, order.generation, order.is_base)
         url = f"{spec.storage_url}/{FOLDER}/{checkpoint_name}"
 
-        async def store(stored: int) -> int:
+        async def store(stored_count: int) -> int:
             return await run_in_thread(
-                store_sketches, self._shm, url, order.step, ranks, stored, limit_s=SKETCH_WRITE_S
+                store_sketches,
+                self._shm,
+                url,
+                order.step,
+                ranks,
+                stored_count,
+                limit_s=SKETCH_WRITE_S,
             )
 
-        async def store_late(stored: int) -> None:
+        async def store_late(stored_count: int) -> None:
             with contextlib.suppress(Exception):
-                while stored < len(ranks) and is_training():
+                while stored_count < len(ranks) and is_training():
                     await asyncio.sleep(SKETCH_POLL_S)
-                    stored = await store(stored)
+                    stored_count = await store(stored_count)
 
         if self._late_sketches is not None:
             self._late_sketches.cancel()
         with contextlib.suppress(Exception):  # the checkpoint is valid without them
-            self._late_sketches = asyncio.create_task(store_late(await store(0)))
+            stored_count = await store(0)
+            self._late_sketches = asyncio.create_task(store_late(stored_count))
 
     async def verify(self, url: str, files: Sequence[FileEntry]) -> CheckpointProblem | None:
         """Read files of a checkpoint back.
@@ -170,6 +178,10 @@ class ShareWriter:
             self._writing.abandoned.set()
 
     def _write(self, writing: ShareWrite) -> list[NodeShare]:
+        """Write this node's share, and those of absent nodes that the order assigns to it.
+
+        A repair names such a node, or this one, and the snapshots that we must fetch first.
+        """
         spec = self._spec
         order = writing.order
         repairs = [repair for repair in order.repairs if repair.writer == self._index]
@@ -177,8 +189,9 @@ class ShareWriter:
         nodes = [node for node in candidates if spec.ranks_on(node)]
         try:
             self._require_mounted()
-            if any(repair.node != self._index for repair in repairs):
-                self._free_other_steps(order.step)
+            writes_for_absent_node = any(repair.node != self._index for repair in repairs)
+            if writes_for_absent_node:
+                self._free_all_steps_except(order.step)
             self._fetch(writing, [fetch for repair in repairs for fetch in repair.fetches])
             shares = [self._write_share_of(node, writing) for node in nodes]
             self._require_mounted()  # it may have gone meanwhile
@@ -202,7 +215,7 @@ class ShareWriter:
             order.is_base,
         )
 
-    def _free_other_steps(self, step: int) -> None:
+    def _free_all_steps_except(self, step: int) -> None:
         """Free this node's other steps, so that an absent node's snapshots fit.
 
         No rank will use them again.
@@ -212,9 +225,10 @@ class ShareWriter:
                 path.unlink(missing_ok=True)
 
     def _fetch(self, writing: ShareWrite, fetches: Sequence[FetchPlan]) -> None:
-        """Complete the snapshots in slots, all at once.
+        """Fetch the missing snapshots into this node's slots, all at once.
 
-        It counts as progress, or a large rebuild would look like storage that hangs.
+        Fetched bytes count as progress of the write. Otherwise a large rebuild would look like
+        storage that hangs.
         """
         fetcher = SnapshotFetcher(
             self._shm,

@@ -29,7 +29,8 @@ from workers.replication.replica_samples import ReplicaSamples
 from workers.replication.sketches import list_sketches
 from workers.system.private_files import is_own_folder
 
-SMALL = 16 << 20  # bytes of a snapshot that takes no longer to verify than an order takes to arrive
+# Such a snapshot takes no longer to verify than an order takes to arrive.
+SMALL_SNAPSHOT_BYTES = 16 << 20
 
 
 @dataclass
@@ -50,7 +51,7 @@ class SnapshotSurvey:
     pinned: dict[int, int] = field(default_factory=dict)  # rank -> step
 
     def __post_init__(self) -> None:
-        # They outlast ``clear``, because a difference may be named later.
+        # ``clear`` keeps the samples, because we may be asked later where the replicas differ.
         self.samples = ReplicaSamples(self.shm, ())
 
     def _list_ranks(self) -> list[int]:
@@ -58,6 +59,7 @@ class SnapshotSurvey:
         return sorted({*self.ranks, *(copy.rank for copy in self.copies if copy.whole)})
 
     def read_replicas(self) -> RankDigests:
+        """Return the digests of the replicated state, each with the ranks that have it."""
         return group_ranks(
             (digest, rank) for rank in self._list_ranks() for digest in read_digests(self.shm, rank)
         )
@@ -72,11 +74,10 @@ class SnapshotSurvey:
     async def take(
         self, generation: int, saving: int | None, received: Sequence[tuple[SlotHeader, bytes]]
     ) -> None:
-        """List the snapshots that ``generation`` left.
+        """List the snapshots that ``generation`` left, and unpin them.
 
-        Removes pins, except those of the step that is being saved.
-
-        ``received``: the content of the inbox, which becomes copies.
+        ``saving``: the step that a checkpoint is being written from, which stays pinned.
+        ``received``: the snapshots that other nodes have sent here. They become copies.
         """
         # After a cleaning, another user may have planted snapshots.
         if not is_own_folder(self.shm.parent):
@@ -84,7 +85,7 @@ class SnapshotSurvey:
             self.pinned = {}
             self.generation = generation
             return
-        snapshots = await asyncio.to_thread(self._sort, received)
+        snapshots = await asyncio.to_thread(self._organize_snapshots, received)
         for snapshot in snapshots:
             if snapshot.pinned and snapshot.step != saving:
                 unpin_snapshots(self.shm, self.ranks, snapshot.step)
@@ -98,12 +99,20 @@ class SnapshotSurvey:
         self.samples = ReplicaSamples(self.shm, self._list_ranks())
         self.generation = generation
 
-    def _sort(self, received: Sequence[tuple[SlotHeader, bytes]]) -> list[StoredSnapshot]:
+    def _organize_snapshots(
+        self, received: Sequence[tuple[SlotHeader, bytes]]
+    ) -> list[StoredSnapshot]:
+        """Turn what belongs to other ranks into copies, and return our own ranks' snapshots.
+
+        Only small snapshots are verified here.
+        """
         convert_slots_to_copies(self.shm, self.ranks, self.world_size)
         with contextlib.suppress(OSError):  # shared memory is full or was removed
             for header, data in received:
                 store_local_state(self.shm, header, data)
-        return list_snapshots(self.shm, self.ranks, lambda header: header.end <= SMALL)
+        return list_snapshots(
+            self.shm, self.ranks, lambda header: header.end <= SMALL_SNAPSHOT_BYTES
+        )
 
     def damaged(self) -> list[tuple[int, EventReason, str]]:
         """Return (rank, reason, sentence) for each damaged snapshot."""

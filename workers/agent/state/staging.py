@@ -43,12 +43,13 @@ class CheckpointStager:
         self.answers: dict[str, CheckpointProblem | None] = {}
 
     async def load(self, url: str) -> bool:
-        """Read and verify what the ranks need.
+        """Copy the ranks' part of a checkpoint into shared memory, and verify it.
 
-        Tries again if storage failed before. Returns False if there was nothing to do.
+        The outcome goes into ``answers``. Tries again if storage failed before. Returns False if
+        there was nothing to do.
         """
-        known = self.answers.get(url)
-        if known is not None and known.why is RestoreRejection.UNREADABLE:
+        earlier_problem = self.answers.get(url)
+        if earlier_problem is not None and earlier_problem.why is RestoreRejection.UNREADABLE:
             del self.answers[url]
         if url in self.answers or url in self._in_progress:
             return False
@@ -60,6 +61,7 @@ class CheckpointStager:
             await self._deliver_sketches(url)
             problem = await run_in_thread(stage_checkpoint, *arguments, limit_s=self._limit_s)
             seems_damaged = problem is not None and problem.why is RestoreRejection.DAMAGED
+            # In an outage of storage, a good checkpoint can look damaged.
             if seems_damaged and not await self._probe.passes():
                 problem = CheckpointProblem(RestoreRejection.UNREADABLE, str(self._probe.problem))
             self.answers[url] = problem

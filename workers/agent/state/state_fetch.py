@@ -29,7 +29,7 @@ from workers.replication.sketches import ReadSketch, fetch_sketch
 from workers.replication.sources import MemorySource, PeerSource, ReplicaSource, SnapshotSource
 from workers.system.background import run_in_thread
 
-AT_ONCE = 16  # snapshots, each with a thread
+MAX_PARALLEL_FETCHES = 16  # each takes a thread
 
 
 class StateFetch:
@@ -42,7 +42,7 @@ class StateFetch:
         self._shm = shm
         self._index = index
         self._spec = spec
-        self._changed = changed
+        self._notify_change = changed
         self.status: FetchStatus | None = None
         self._fetcher = SnapshotFetcher(shm)
         self._task: asyncio.Task[None] | None = None
@@ -60,7 +60,8 @@ class StateFetch:
 
     def start(self, restore: RestoreOrder, fetches: Sequence[FetchPlan]) -> None:
         """Begin to fetch, unless that has ended or runs with the same sources."""
-        if self.status == FetchStatus() and fetches != self._fetches:
+        is_pending = self.status == FetchStatus()  # the ranks wait, and there is no outcome yet
+        if is_pending and fetches != self._fetches:
             self.cancel()
             self._fetcher = SnapshotFetcher(self._shm)
             self._fetches = fetches
@@ -77,11 +78,14 @@ class StateFetch:
     async def _fetch(
         self, fetcher: SnapshotFetcher, restore: RestoreOrder, fetches: Sequence[FetchPlan]
     ) -> None:
-        threads = asyncio.Semaphore(AT_ONCE)
+        """Complete all snapshots, those of the newest step first, and set ``status``."""
+        threads = asyncio.Semaphore(MAX_PARALLEL_FETCHES)
 
         async def complete(fetch: FetchPlan) -> bool:
             async with threads:
-                return await run_in_thread(partial(self._complete, fetcher, restore, fetch))
+                return await run_in_thread(
+                    partial(self._complete_snapshot, fetcher, restore, fetch)
+                )
 
         try:
             from_peers = False
@@ -95,21 +99,21 @@ class StateFetch:
             is_explained = isinstance(error, StateError | OSError)
             problem = str(error) if is_explained else f"{type(error).__name__}: {error}"
             self.status = FetchStatus(problem=problem)
-        self._changed()
+        self._notify_change()
 
-    def _complete(self, fetcher: SnapshotFetcher, restore: RestoreOrder, fetch: FetchPlan) -> bool:
-        """Complete a snapshot, and return whether that needed a source.
-
-        After a resize, it is a copy of an old rank's.
-        """
+    def _complete_snapshot(
+        self, fetcher: SnapshotFetcher, restore: RestoreOrder, fetch: FetchPlan
+    ) -> bool:
+        """Verify one rank's snapshot, and fetch what it lacks. Return whether it had to fetch."""
         step = restore.reached_step if fetch.is_newest else restore.step
-        if restore.world_size is not None:
+        if restore.world_size is not None:  # after a resize, we need copies of the old ranks
             request = build_fetch_request(
                 self._shm, self._index, step, restore.world_size, fetch, whole=bool(fetch.shared)
             )
             return fetcher.copy(request)
         request = build_fetch_request(self._shm, self._index, step, self._spec.world_size, fetch)
         needed_source = fetcher.slot(request, is_older=step < restore.reached_step)
+        # The resume from the older step is verified against its sketch, so fetch that too.
         if needed_source and restore.held_step is not None and not fetch.is_newest:
             ports = [source.port for source in fetch.own if isinstance(source, SnapshotHolder)]
             fetch_sketch(self._shm, ReadSketch(fetch.rank, step), ports)
@@ -119,10 +123,13 @@ class StateFetch:
 def build_fetch_request(
     shm: Path, index: int, step: int, world_size: int, fetch: FetchPlan, whole: bool = True
 ) -> FetchRequest:
-    """Return the snapshot of ``fetch`` with its sources, as the node ``index`` reaches them."""
+    """Return the request for the snapshot of ``fetch``, with sources that node ``index`` can read.
 
-    def source(named: LocalStateSource) -> SnapshotSource:
-        match named:
+    Without ``whole``, ask only for the rank-local state, and not for the replicated one.
+    """
+
+    def open_source(planned_source: LocalStateSource) -> SnapshotSource:
+        match planned_source:
             case SnapshotHolder(node, rank, port):
                 return ReplicaSource(MemorySource(shm) if node == index else PeerSource(port), rank)
             case RebuildPlan(holders, others):
@@ -132,6 +139,6 @@ def build_fetch_request(
         step,
         world_size,
         fetch.rank,
-        [*map(source, fetch.own)],
-        [*map(source, fetch.shared)] if whole else None,
+        [*map(open_source, fetch.own)],
+        [*map(open_source, fetch.shared)] if whole else None,
     )

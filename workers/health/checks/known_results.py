@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import xxhash
+from numpy.typing import NDArray
 
 MB = 1 << 20
 SIDE = 512
@@ -25,8 +26,9 @@ class CheckFailedError(Exception):
 class CheckOptions:
     """The options of an active check.
 
-    ``load_s``: 0 for a quick check.
-    ``gpus``: how many it may use. ``corrupt``: a recorded device flips a bit of the result.
+    ``load_s``: how long it repeats its work; 0 for a quick check.
+    ``gpus``: how many it may use.
+    ``corrupt``: damage its data on purpose, because a recorded device says that it fails.
     """
 
     load_s: float = 0.0
@@ -42,6 +44,7 @@ class CheckOptions:
             yield
 
     def verify(self, data: Any, expected_hash: str, problem: str) -> None:
+        """Raise CheckFailedError with ``problem`` unless the buffer has the expected hash."""
         if self.corrupt:
             data = bytearray(data)
             data[0] ^= 1
@@ -53,7 +56,7 @@ def hash_data(data: Any) -> str:
     return xxhash.xxh3_64_hexdigest(data)
 
 
-def make_test_matrix() -> Any:
+def make_test_matrix() -> NDArray[np.float32]:
     """Return a matrix of integers from -2 to 1.
 
     Its square is exact in any order of sums, even with 16-bit floats.
@@ -62,6 +65,7 @@ def make_test_matrix() -> Any:
     return (noise % 4).astype(np.float32).reshape(SIDE, SIDE) - 2
 
 
-def verify_product(options: CheckOptions, product: Any, where: str) -> None:
+def verify_product(options: CheckOptions, product: NDArray[np.float32], where: str) -> None:
+    """Check the square of the test matrix, which the device ``where`` has computed."""
     # Adding 0 turns -0 into 0.
     options.verify(product + 0.0, PRODUCT_HASH, f"{where} computed a wrong matrix product")

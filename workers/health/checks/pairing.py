@@ -22,36 +22,40 @@ def check_in_pairs(
     nodes: Sequence[str], partners: Sequence[str], run: PairRunner, random: Random
 ) -> dict[str, CheckResult]:
     """Return a result for each of ``nodes``. ``partners``: other nodes that may help."""
-    wanted = sorted(set(nodes))
+    tested = sorted(set(nodes))
     helpers = sorted(set(partners) - set(nodes))
-    everyone = random.sample(wanted, len(wanted)) + random.sample(helpers, len(helpers))
+    everyone = random.sample(tested, len(tested)) + random.sample(helpers, len(helpers))
     if len(everyone) < 2:
         return dict.fromkeys(
-            wanted, CheckResult(NAME, CheckStatus.SKIPPED, "there is no other node to test with")
+            tested, CheckResult(NAME, CheckStatus.SKIPPED, "there is no other node to test with")
         )
-    first = everyone[: len(wanted) + len(wanted) % 2]
-    results = _play(list(zip(first[::2], first[1::2], strict=False)), run)
-    suspects = [node for node in wanted if node not in _list_passed_nodes(results)]
+
+    # First round: random pairs. With an odd number of nodes, a helper completes the last pair.
+    first_round = everyone[: len(tested) + len(tested) % 2]
+    results = _run_pairs(list(zip(first_round[::2], first_round[1::2], strict=False)), run)
+    suspects = [node for node in tested if node not in _list_passed_nodes(results)]
     if suspects and not _list_passed_nodes(results):
         results |= _find_working_pair(everyone, run)
         suspects = [node for node in suspects if node not in _list_passed_nodes(results)]
-    good = _list_passed_nodes(results)
-    if not good:
-        return {node: _mark_unproven(results.get(node)) for node in wanted}
-    for start in range(0, len(suspects), len(good)):
-        pairs = list(zip(suspects[start:], good, strict=False))
-        second = _play(pairs, run)
-        results |= {suspect: second[suspect] for suspect, _ in pairs}
-    return {node: results[node] for node in wanted}
+    good_nodes = _list_passed_nodes(results)
+    if not good_nodes:
+        return {node: _mark_unproven(results.get(node)) for node in tested}
+
+    # Second round: each suspect with a good node, as many at once as there are good nodes.
+    for start in range(0, len(suspects), len(good_nodes)):
+        pairs = list(zip(suspects[start:], good_nodes, strict=False))
+        second_results = _run_pairs(pairs, run)
+        results |= {suspect: second_results[suspect] for suspect, _ in pairs}
+    return {node: results[node] for node in tested}
 
 
-def _play(pairs: list[NodePair], run: PairRunner) -> dict[str, CheckResult]:
-    results = zip(pairs, run(pairs), strict=True)
-    return {
-        node: replace(one, message=f"with {other}: {one.message}")
-        for pair, one in results
-        for node, other in (pair, pair[::-1])
-    }
+def _run_pairs(pairs: list[NodePair], run: PairRunner) -> dict[str, CheckResult]:
+    """Run the pairs, and give both nodes of each its result, with the partner's name."""
+    results = {}
+    for (first, second), result in zip(pairs, run(pairs), strict=True):
+        results[first] = replace(result, message=f"with {second}: {result.message}")
+        results[second] = replace(result, message=f"with {first}: {result.message}")
+    return results
 
 
 def _list_passed_nodes(results: dict[str, CheckResult]) -> list[str]:
@@ -64,14 +68,18 @@ def _find_working_pair(everyone: list[str], run: PairRunner) -> dict[str, CheckR
     With one bad node among the three, one of these pairs works.
     """
     results: dict[str, CheckResult] = {}
-    for node in everyone[:2] if len(everyone) > 2 else ():
-        results |= _play([(node, everyone[-1])], run)
+    if len(everyone) < 3:
+        return results
+    third_node = everyone[-1]
+    for node in everyone[:2]:
+        results |= _run_pairs([(node, third_node)], run)
         if _list_passed_nodes(results):
             break
     return results
 
 
 def _mark_unproven(result: CheckResult | None) -> CheckResult:
+    """Turn a failed or missing result into an unknown one, because no pair has worked."""
     if result is not None and result.status is not CheckStatus.FAILED:
         return result
     why = "No pair of nodes works, so it is unclear which node is to blame"

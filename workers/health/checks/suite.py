@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from keepstep.launcher.launcher import launcher_arguments
 from keepstep.protocol.messages import (
@@ -45,7 +46,7 @@ from workers.system.processes import SHM, TMP
 
 
 def check_launch(options: CheckOptions) -> CheckOutput:
-    """Start a launcher as an agent does."""
+    """Start a launcher as an agent does, and check that it gets ready."""
     for root in (SHM, TMP):
         make_private(root)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -55,17 +56,23 @@ def check_launch(options: CheckOptions) -> CheckOutput:
         tempfile.TemporaryFile(dir=SHM) as config,
         tempfile.TemporaryFile(dir=TMP) as log,
     ):
-        config.write(
-            encode_message(LauncherConfig("plain", ["true"], str(TMP), str(SHM)))[options.corrupt :]
-        )
+        encoded = encode_message(LauncherConfig("plain", ["true"], str(TMP), str(SHM)))
+        if options.corrupt:  # without its first byte, the launcher cannot read it
+            encoded = encoded[1:]
+        config.write(encoded)
         config.flush()
         command = NODE_RUNTIME.command(
             *launcher_arguments(theirs.fileno(), Path(f"/proc/self/fd/{config.fileno()}"))
         )
         ours.shutdown(socket.SHUT_WR)  # no orders follow, so it exits when it is ready
-        passed = (theirs.fileno(), config.fileno())
+        inherited_fds = (theirs.fileno(), config.fileno())
         code = subprocess.call(
-            command, pass_fds=passed, cwd=TMP, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+            command,
+            pass_fds=inherited_fds,
+            cwd=TMP,
+            stdin=subprocess.DEVNULL,
+            stdout=log,
+            stderr=log,
         )
         theirs.close()
         ready = ours.recv(MESSAGE_BYTES)
@@ -82,7 +89,9 @@ def check_launch(options: CheckOptions) -> CheckOutput:
 
 
 def check_matrix(options: CheckOptions) -> CheckOutput:
-    def multiply(values: Any) -> None:
+    """Check that the CPU squares a known matrix correctly. Under load, use all cores."""
+
+    def multiply(values: NDArray[np.float32]) -> None:
         for _ in options.rounds():
             verify_product(options, values @ values, "the CPU")
 
@@ -93,10 +102,11 @@ def check_matrix(options: CheckOptions) -> CheckOutput:
 
 
 def check_memory(options: CheckOptions) -> CheckOutput:
+    """Copy random data in memory, check the copy, and measure the speed."""
     size_mb = 256 if options.load_s else 16
     source = np.random.default_rng().bit_generator.random_raw(size_mb * MB // 8)
-    # Ones: page faults must not count as copying.
     expected = hash_data(source)
+    # Writing ones touches all pages now, so that page faults do not count as copying.
     copy = np.ones_like(source)
     began = time.perf_counter()
     np.copyto(copy, source)
@@ -106,6 +116,7 @@ def check_memory(options: CheckOptions) -> CheckOutput:
 
 
 def _write_and_read(options: CheckOptions, folder: Path) -> CheckOutput:
+    """Write random data to a file in ``folder``, check what comes back, and measure the speed."""
     size_mb = 32 if options.load_s else 1
     data = os.urandom(size_mb * MB)
     try:
@@ -134,6 +145,7 @@ def _write_and_read(options: CheckOptions, folder: Path) -> CheckOutput:
 
 
 def check_storage_io(options: CheckOptions) -> CheckOutput:
+    """Check that this node can write a file to the storage, and read it back."""
     if not options.storage:
         return {"status": CheckStatus.SKIPPED, "message": "there is no storage"}
     path = local_path(options.storage)
@@ -145,7 +157,7 @@ def check_storage_io(options: CheckOptions) -> CheckOutput:
         folder = open_folder(options.storage)
         folder.write(name, [data])
         try:
-            back = b"".join(folder.read(name))
+            read_back = b"".join(folder.read(name))
         finally:
             folder.remove(name)
     except Exception as error:  # each kind of storage has its own errors
@@ -156,7 +168,9 @@ def check_storage_io(options: CheckOptions) -> CheckOutput:
             "status": CheckStatus.SKIPPED,
             "message": f"the node itself cannot use {options.storage}: {type(error).__name__}",
         }
-    options.verify(back, hash_data(data), f"{options.storage} returned other data than we wrote")
+    options.verify(
+        read_back, hash_data(data), f"{options.storage} returned other data than we wrote"
+    )
     return {"message": f"wrote 1 MB to {options.storage} and read it back"}
 
 
@@ -183,4 +197,5 @@ FUNCTIONS: dict[str, Callable[[CheckOptions], CheckOutput]] = {
 
 
 def run(name: str, *options: Any) -> CheckOutput:
+    """Run the check ``name``. ``options`` are the fields of CheckOptions, in their order."""
     return FUNCTIONS[name](CheckOptions(*options))

@@ -8,7 +8,6 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from functools import partial
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -29,7 +28,7 @@ from workers.network.interfaces import find_interface
 
 BATCH = 256  # products at once, of 1 MB each; enough to fill all cores of a GPU
 REPEATS = 5
-# Of an all-reduce.
+# The size of an all-reduce.
 GPU_MB = 256
 CPU_MB = 4
 WRONG_BUILD = {
@@ -61,24 +60,23 @@ def excuse_gpu_error(error: Exception) -> CheckOutput:
     raise error
 
 
-def _accelerator() -> str | None:
-    """Return the type of device that PyTorch is built for; None if that is the CPU, or another
-    vendor's GPU than the node has.
+def _find_accelerator_type() -> str | None:
+    """Return the type of device that PyTorch is built for.
+
+    Return None if that is the CPU, or another vendor's GPU than the node has.
     """
     kind = torch.accelerator.current_accelerator()
-    ours = detect_vendor() or NVIDIA
-    foreign = any(
+    node_vendor = detect_vendor() or NVIDIA
+    is_for_other_vendor = any(
         getattr(torch.version, vendor.build, None)
         for vendor in VENDORS
-        if vendor.probe != ours.probe
+        if vendor.probe != node_vendor.probe
     )
-    return None if kind is None or foreign else str(kind.type)
+    return None if kind is None or is_for_other_vendor else str(kind.type)
 
 
-def _name(device: torch.device) -> str:
-    """Return the name that the operator knows: the number of a device counts only the
-    visible ones.
-    """
+def _describe_device(device: torch.device) -> str:
+    """Return the device's name as the operator knows it. Its index counts only visible GPUs."""
     if device.type == "cpu":
         return "the CPU"
     name = os.environ[(detect_vendor() or NVIDIA).visible].split(",")[device.index]
@@ -87,7 +85,7 @@ def _name(device: torch.device) -> str:
 
 def check_gpus(options: CheckOptions) -> CheckOutput:
     """Exercise all GPUs at the same time, which also tests power supply and cooling."""
-    kind = _accelerator()
+    kind = _find_accelerator_type()
     if kind is None:
         return WRONG_BUILD
     try:
@@ -108,21 +106,21 @@ def check_gpus(options: CheckOptions) -> CheckOutput:
 
 def exercise_device(options: CheckOptions, device: str, batch: int) -> float:
     """Multiply and copy on one device. Return its copy speed in GB/s. Raises CheckFailedError."""
-    name = _name(torch.device(device))
+    name = _describe_device(torch.device(device))
     values = torch.from_numpy(make_test_matrix()).to(device).repeat(batch, 1, 1)
     for _ in options.rounds():
-        for typed in (values, values.half()):  # 16-bit floats use the tensor cores
-            products = typed @ typed
+        for matrices in (values, values.half()):  # 16-bit floats use the tensor cores
+            products = matrices @ matrices
             verify_product(options, products[0].float().cpu().numpy(), name)
             if not (products == products[0]).all():
                 raise CheckFailedError(
                     f"{name} computed different results for the same matrix product"
                 )
     copy = torch.zeros_like(values)
-    began = _when_ready(copy)
+    began = _synchronize_and_time(copy)
     for _repeat in range(REPEATS):
         copy.copy_(values)
-    seconds = _when_ready(copy) - began
+    seconds = _synchronize_and_time(copy) - began
     if not torch.equal(copy, values):
         raise CheckFailedError(f"data changed while it was copied in the memory of {name}")
     return float(REPEATS * values.nbytes / seconds / 1e9)
@@ -142,32 +140,35 @@ def all_reduce(
     ``meeting``: host and port of rank 0. ``address``: this node's. ``gpu``: None for the CPU.
     """
     on_gpu = gpu is not None
-    kind = _accelerator()
+    kind = _find_accelerator_type()
     if on_gpu and kind is None:
         return WRONG_BUILD
     device = f"{kind}:{gpu}" if on_gpu else "cpu"
     try:
         if gpu is not None:
             torch.accelerator.set_device_index(gpu)
-        _when_ready(torch.ones(1, device=device))
+        _synchronize_and_time(torch.ones(1, device=device))
     except RuntimeError as error:
         return excuse_gpu_error(error)
-    _join(meeting, rank, size, address, device, timedelta(seconds=timeout_s))
+    _join_process_group(meeting, rank, size, address, device, timedelta(seconds=timeout_s))
     size_mb = GPU_MB if on_gpu else CPU_MB
-    # A prime, so that a misplaced chunk shows.
-    pattern = torch.arange(251.0).to(device).repeat(size_mb * MB // 4 // 251)
+    period = 251  # a prime, so that a misplaced chunk shows
+    value_count = size_mb * MB // torch.float32.itemsize
+    pattern = torch.arange(float(period)).to(device).repeat(value_count // period)
     seconds = []
-    right = True
+    is_correct = True
     for _ in range(REPEATS):
         values = pattern * (rank + 1)
-        values[0] += corrupt
-        began = _when_ready(values)
+        values[0] += 1 if corrupt else 0
+        began = _synchronize_and_time(values)
         dist.all_reduce(values)
-        seconds.append(_when_ready(values) - began)
-        right &= torch.equal(values, pattern * (size * (size + 1) // 2))
+        seconds.append(_synchronize_and_time(values) - began)
+        # The factors of all ranks add up to 1 + 2 + ... + size.
+        if not torch.equal(values, pattern * (size * (size + 1) // 2)):
+            is_correct = False
     dist.barrier()
     dist.destroy_process_group()
-    if not right:
+    if not is_correct:
         raise CheckFailedError("the all-reduce returned a wrong sum")
     # "bus bandwidth", as NVIDIA's nccl-tests define it.
     bus_bytes = size_mb * MB * 2 * (size - 1) / size
@@ -177,21 +178,19 @@ def all_reduce(
     }
 
 
-def _join(
+def _join_process_group(
     meeting: tuple[str, int], rank: int, size: int, address: str, device: str, timeout: timedelta
 ) -> None:
+    """Join the ranks that meet at rank 0's host and port, over the interface of ``address``."""
     interface = find_interface(address)
     if interface:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", interface)
         if not configures_interface(os.environ):
             os.environ.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
     host, port = meeting
-    # By default, torch listens on every address.
-    listener = (
-        socket.create_server((host, port), family=address_family(host)).detach()
-        if rank == 0
-        else None
-    )
+    listener = None
+    if rank == 0:  # we open the socket ourselves, because torch would listen on every address
+        listener = socket.create_server((host, port), family=address_family(host)).detach()
     store = dist.TCPStore(
         host, port, size, is_master=rank == 0, timeout=timeout, master_listen_fd=listener
     )
@@ -204,7 +203,7 @@ def _join(
     )
 
 
-def _when_ready(tensor: Any) -> float:
+def _synchronize_and_time(tensor: torch.Tensor) -> float:
     """Wait until the device has computed the tensor, and return the time."""
     tensor.view(-1)[0].item()
     return time.perf_counter()

@@ -43,88 +43,95 @@ class AmdGpu:
         return int(self.text(name))
 
 
-def _gpus(root: Path) -> list[AmdGpu]:
+def _list_gpus(root: Path) -> list[AmdGpu]:
     """Return the GPUs that this process may use, in the order in which HIP numbers them.
 
     Raises OSError.
     """
-    found = []
+    gpus = []
     for node in sorted((root / KFD / "topology/nodes").iterdir(), key=lambda node: int(node.name)):
         with suppress(PermissionError):  # the GPU of another container
-            gpu = AmdGpu(root, int((node / "gpu_id").read_text()), _table(node / "properties"))
+            gpu = AmdGpu(root, int((node / "gpu_id").read_text()), _read_table(node / "properties"))
             # A CPU has the id 0.
             if gpu.id and (root / f"dev/dri/renderD{gpu.properties['drm_render_minor']}").exists():
-                found.append(gpu)
-    shown = os.environ.get("ROCR_VISIBLE_DEVICES")
-    if shown is None:  # of the layer below HIP
-        return found
+                gpus.append(gpu)
+    # This variable selects and orders the GPUs in the layer below HIP.
+    visible = os.environ.get("ROCR_VISIBLE_DEVICES")
+    if visible is None:
+        return gpus
     return [
         gpu
-        for name in shown.split(",")
-        for index, gpu in enumerate(found)
+        for name in visible.split(",")
+        for index, gpu in enumerate(gpus)
         if name.strip() in (str(index), gpu.uuid)
     ]
 
 
-def _table(file: Path) -> dict[str, int]:
+def _read_table(file: Path) -> dict[str, int]:
+    """Read a file that has a name and a number on each line."""
     return {
         name.rstrip(":"): int(value)
         for name, value in map(str.split, file.read_text().splitlines())
     }
 
 
-def _pci(gpu: AmdGpu) -> str:
+def _format_pci_address(gpu: AmdGpu) -> str:
+    # The location has 3 bits for the function, then 5 for the slot, and then the bus.
     bus, slot = divmod(gpu.properties["location_id"] >> 3, 32)
     return f"{gpu.properties.get('domain', 0):04x}:{bus:02x}:{slot:02x}"
 
 
-def _processes(gpu: AmdGpu) -> dict[int, int]:
-    """Return the bytes of each process.
+def _read_process_memory(gpu: AmdGpu) -> dict[int, int]:
+    """Return the bytes of this GPU's memory that each process uses, by pid.
 
     Every process has a file for every GPU, also for those that it does not use.
     """
-    found = {}
+    bytes_by_pid = {}
     for file in (gpu.root / KFD / "proc").glob(f"*/vram_{gpu.id}"):
         with suppress(*UNREADABLE):
-            found[int(file.parent.name)] = int(file.read_text())
-    return {pid: size for pid, size in found.items() if size}
+            bytes_by_pid[int(file.parent.name)] = int(file.read_text())
+    return {pid: size for pid, size in bytes_by_pid.items() if size}
 
 
-def _sensors(gpu: AmdGpu, *patterns: str) -> list[Path]:
+def _list_sensor_files(gpu: AmdGpu, *patterns: str) -> list[Path]:
     return [file for pattern in patterns for file in sorted(gpu.device.glob(f"hwmon/*/{pattern}"))]
 
 
 def _temperature_margin(gpu: AmdGpu) -> int:
-    """Return the smallest distance of a sensor from its limit.
+    """Return the smallest distance of a sensor from its limit, in degrees Celsius.
 
-    Edge, junction and memory each have their own.
+    Edge, junction and memory each have their own. The files count thousandths of a degree.
     """
-    limits = {
+    limit_by_sensor = {
         file.with_name(file.name.replace("crit", "input")): int(file.read_text())
-        for file in _sensors(gpu, "temp?_crit")
+        for file in _list_sensor_files(gpu, "temp?_crit")
     }
-    return (
-        min(limit - int(sensor.read_text()) for sensor, limit in limits.items() if limit > 0)
-        // 1000
-    )
+    margins = [
+        limit - int(sensor.read_text()) for sensor, limit in limit_by_sensor.items() if limit > 0
+    ]
+    return min(margins) // 1000
 
 
-def _ecc_uncorrected(gpu: AmdGpu) -> int:
-    """Add up all blocks of the chip. Newer models name their counters aca_<block>."""
+def _count_uncorrected_errors(gpu: AmdGpu) -> int:
+    """Add up the uncorrected ECC errors of all blocks of the chip.
+
+    Newer models name their counters aca_<block>.
+    """
     files = [*gpu.device.glob("ras/*_err_count")] or [*gpu.device.glob("ras/aca_*")]
     if not files:
         raise FileNotFoundError("the GPU has no ECC")
-    return sum(_table(file)["ue"] for file in files)
+    return sum(_read_table(file)["ue"] for file in files)
 
 
-def _bad_pages(gpu: AmdGpu) -> list[str]:
-    """Return the state of each: R for retired, P for pending, F for failed."""
+def _read_bad_page_states(gpu: AmdGpu) -> list[str]:
+    """Return the state of each bad page of memory: R for retired, P for pending, F for failed."""
     return [line[-1] for line in gpu.text("ras/gpu_vram_bad_pages").splitlines()]
 
 
 def _is_partitioned(gpu: AmdGpu) -> bool:
-    """Only the first partition of a GPU has the files of the PCI device, and they describe all
-    partitions together.
+    """Return whether this is a partition of a GPU, and not a whole one.
+
+    Only the first partition has the files of the PCI device, and they describe all together.
     """
     with suppress(OSError):
         return gpu.text("current_compute_partition") not in ("SPX", "UNKNOWN")
@@ -132,24 +139,24 @@ def _is_partitioned(gpu: AmdGpu) -> bool:
 
 
 QUERIES: dict[str, Callable[[AmdGpu], Any]] = {
-    "pci": _pci,
+    "pci": _format_pci_address,
     "uuid": lambda gpu: gpu.uuid,
     "name": lambda gpu: gpu.text("product_name"),
     "busy_percent": lambda gpu: gpu.number("gpu_busy_percent"),
     "memory_percent": lambda gpu: round(
         100 * gpu.number("mem_info_vram_used") / max(1, gpu.number("mem_info_vram_total")), 1
     ),
-    "processes": lambda gpu: len(_processes(gpu)),
+    "processes": lambda gpu: len(_read_process_memory(gpu)),
     "temperature_c": lambda gpu: (
-        max(int(file.read_text()) for file in _sensors(gpu, "temp?_input")) // 1000
+        max(int(file.read_text()) for file in _list_sensor_files(gpu, "temp?_input")) // 1000
     ),
     "temperature_margin_c": _temperature_margin,
     "power_w": lambda gpu: round(
-        int(_sensors(gpu, "power1_input", "power1_average")[0].read_text()) / 1e6
+        int(_list_sensor_files(gpu, "power1_input", "power1_average")[0].read_text()) / 1e6
     ),
-    "ecc_uncorrected": _ecc_uncorrected,
-    "retired_pages": lambda gpu: _bad_pages(gpu).count("R"),
-    "retirement_pending": lambda gpu: "P" in _bad_pages(gpu),
+    "ecc_uncorrected": _count_uncorrected_errors,
+    "retired_pages": lambda gpu: _read_bad_page_states(gpu).count("R"),
+    "retirement_pending": lambda gpu: "P" in _read_bad_page_states(gpu),
     "pcie_lanes": lambda gpu: gpu.number("current_link_width"),
     "pcie_replays": lambda gpu: gpu.number("pcie_replay_count"),
     "mig": _is_partitioned,
@@ -157,9 +164,10 @@ QUERIES: dict[str, Callable[[AmdGpu], Any]] = {
 
 
 def _is_silent(gpu: AmdGpu) -> bool:
-    """A PCI device that does not answer reads as all ones.
+    """Return whether the GPU does not answer on the PCI bus.
 
-    A virtual function has them only in its first four bytes.
+    Its configuration then reads as all ones. A healthy virtual function has them too, but only in
+    its first four bytes.
     """
     with suppress(OSError), open(gpu.device / "config", "rb", buffering=0) as config:
         return config.read(12) == b"\xff" * 12
@@ -179,40 +187,43 @@ class AmdGpuProbe:
 
     def __init__(self, root: str = "/") -> None:
         self._root = Path(root)
-        self._silent: set[int] = set()
+        self._silent_gpu_ids: set[int] = set()
 
     def __call__(self, release: bool) -> dict[str, Any]:
         """Read all GPUs. Nothing stays open, so there is nothing to ``release``. Raises OSError."""
-        gpus = _gpus(self._root)
-        before = self._silent
-        self._silent = {gpu.id for gpu in gpus if _is_silent(gpu)}
-        lost = self._silent & before  # a reset also silences a GPU, but only for a moment
-        values = [{"pci": _pci(gpu)} if gpu.id in self._silent else _read_gpu(gpu) for gpu in gpus]
-        read = {
-            str(index): values[index] | ({"error": "GpuIsLost"} if gpu.id in lost else {})
-            for index, gpu in enumerate(gpus)
-        }
-        return {"driver": {"": {"gpus": len(gpus), "error": ""}}, "gpu": read}
+        gpus = _list_gpus(self._root)
+        silent_before = self._silent_gpu_ids
+        self._silent_gpu_ids = {gpu.id for gpu in gpus if _is_silent(gpu)}
+        readings = {}
+        for index, gpu in enumerate(gpus):
+            if gpu.id in self._silent_gpu_ids:
+                values = {"pci": _format_pci_address(gpu)}
+                if gpu.id in silent_before:  # a reset also silences a GPU, but only for a moment
+                    values["error"] = "GpuIsLost"
+            else:
+                values = _read_gpu(gpu)
+            readings[str(index)] = values
+        return {"driver": {"": {"gpus": len(gpus), "error": ""}}, "gpu": readings}
 
 
 read_gpus = AmdGpuProbe()
 
 
 def read_memory(root: str = "/") -> dict[str, Any]:
-    """Return ``uuid``, ``total`` and ``used`` bytes and the bytes of its ``processes`` for each GPU
-    that reports them.
+    """Return the memory of each GPU that reports it, by index. Raises OSError.
 
-    Raises OSError.
+    Each has its ``uuid``, its ``total`` and ``used`` bytes, and the bytes of its ``processes``.
     """
     gpus = {}
-    for index, gpu in enumerate(_gpus(Path(root))):
+    for index, gpu in enumerate(_list_gpus(Path(root))):
         with suppress(*UNREADABLE):
             if not _is_partitioned(gpu):
-                total, used = gpu.number("mem_info_vram_total"), gpu.number("mem_info_vram_used")
+                total = gpu.number("mem_info_vram_total")
+                used = gpu.number("mem_info_vram_used")
                 gpus[str(index)] = {
                     "uuid": gpu.uuid,
                     "total": total,
                     "used": used,
-                    "processes": _processes(gpu),
+                    "processes": _read_process_memory(gpu),
                 }
     return gpus

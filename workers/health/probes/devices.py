@@ -32,12 +32,15 @@ class MonitoredDevice:
         self._probes = {name: IsolatedProbe(timeout_s) for name in PROBES}
         self.latest: ProbeReading = {}
 
-    def _read(self, calls: dict[str, tuple[Any, ...]], known: ProbeReading) -> ProbeReading:
-        """Make one call in each of these probes.
+    def _read_probes(
+        self, calls: dict[str, tuple[Any, ...]], other_signals: ProbeReading
+    ) -> ProbeReading:
+        """Make one call in each of these probes, and update ``latest``.
 
-        Return their readings, their own health, and what is ``known`` without them.
+        ``calls``: for each probe, the function and its arguments. Return their readings, their own
+        health as the signal "probe", and the ``other_signals``, which need no probe.
         """
-        reading = dict(known)
+        reading = dict(other_signals)
         for name, call in calls.items():
             reading |= self._probes[name].read(WAIT_S, *call)
         reading["probe"] = {
@@ -46,12 +49,12 @@ class MonitoredDevice:
         self.latest = {
             name: values
             for name, values in (self.latest | reading).items()
-            if name not in self._unreadable
+            if name not in self._unreadable_signals
         }
         return reading
 
     @property
-    def _unreadable(self) -> frozenset[str]:
+    def _unreadable_signals(self) -> frozenset[str]:
         return frozenset(
             signal
             for name, probe in self._probes.items()
@@ -60,13 +63,17 @@ class MonitoredDevice:
         )
 
     @property
-    def _tried_gpus(self) -> bool:
-        """The kernel log waits for this, because its lines name GPUs only by address."""
-        return "driver" in self.latest or "driver" in self._unreadable
+    def _has_tried_gpus(self) -> bool:
+        """Whether the GPU probe has answered or failed.
+
+        We read the kernel log only after that, because its lines name GPUs only by address.
+        """
+        return "driver" in self.latest or "driver" in self._unreadable_signals
 
     @property
     def complete(self) -> bool:
         """Whether every probe has answered, or has failed more than once."""
+        # A probe has answered if we have the first of its signals.
         return all(
             PROBES[name][0] in self.latest or probe.status.get("failures", 0) > 1
             for name, probe in self._probes.items()
@@ -82,8 +89,8 @@ class RealDevice(MonitoredDevice):
 
     def __init__(self, timeout_s: float, storage: str = "") -> None:
         super().__init__(timeout_s)
-        self._log = KernelLog()
-        self._events = IsolatedProbe(timeout_s)
+        self._kernel_log = KernelLog()
+        self._events_probe = IsolatedProbe(timeout_s)
         self._events_error: str | None = None  # None: not tried yet
         folder = storage.removeprefix("file://")
         shared = {folder: "storage"} if folder.startswith("/") else {}
@@ -92,31 +99,35 @@ class RealDevice(MonitoredDevice):
     def poll(
         self, now: float, clock_offset_s: float | None = None, release_gpus: bool = False
     ) -> HealthPoll:
+        """Read this machine once. With ``release_gpus``, keep no GPU open, so it can be reset."""
         calls: dict[str, tuple[Any, ...]] = {
             "host": ("probes.host.read_host",),
             "disks": ("probes.host.read_disks", self._folders),
         }
+        other_signals: ProbeReading = {}
+        if clock_offset_s is not None:
+            other_signals["clock"] = {"": {"offset_seconds": round(abs(clock_offset_s), 1)}}
         vendor = detect_vendor()
         if vendor:
             calls["gpus"] = (f"probes.{vendor.probe}.read_gpus", release_gpus)
-        clock: ProbeReading = (
-            {}
-            if clock_offset_s is None
-            else {"clock": {"": {"offset_seconds": round(abs(clock_offset_s), 1)}}}
-        )
-        reading = self._read(calls, clock if "gpus" in calls else clock | NO_GPUS)
-        lines, error = self._lines()
-        log = reading["probe"]["kernel log"] = {"name": "kernel", "error": error, "gpus_known": 0}
-        xids = []
-        if error and vendor and vendor.logs_xids:
-            xids = self._read_events(release_gpus)
-            log["events_error"] = self._events_error or ""
-            log["gpus_known"] = len(self.latest.get("gpu", {})) if self._events_error else 0
         else:
-            self._events.close()
+            other_signals |= NO_GPUS
+        reading = self._read_probes(calls, other_signals)
+
+        lines, log_error = self._read_kernel_log()
+        log_status = {"name": "kernel", "error": log_error, "gpus_known": 0}
+        reading["probe"]["kernel log"] = log_status
+        xids = []
+        if log_error and vendor and vendor.logs_xids:  # then NVML's events stand in for the log
+            xids = self._read_events(release_gpus)
+            log_status["events_error"] = self._events_error or ""
+            if self._events_error:  # the XIDs of this many GPUs go unseen
+                log_status["gpus_known"] = len(self.latest.get("gpu", {}))
+        else:
+            self._events_probe.close()
         boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         return HealthPoll(
-            now, boot_id, seconds_since_boot(), reading, self._unreadable, lines, xids
+            now, boot_id, seconds_since_boot(), reading, self._unreadable_signals, lines, xids
         )
 
     def _read_events(self, release_gpus: bool) -> list[str]:
@@ -129,48 +140,54 @@ class RealDevice(MonitoredDevice):
             for gpu in self.latest.get("gpu", {}).values()
         )
         if release_gpus and is_idle:
-            self._events.close()
+            self._events_probe.close()
             self._events_error = self._events_error or ""
             return []
-        answer = self._events.read(WAIT_S, "probes.xid_events.read_xids").get("events", {}).get("")
-        self._events_error = (
-            answer["error"] if answer else self._events.status.get("error") or self._events_error
-        )
-        return answer["lines"] if answer else []
+        reading = self._events_probe.read(WAIT_S, "probes.xid_events.read_xids")
+        answer = reading.get("events", {}).get("")
+        if not answer:
+            self._events_error = self._events_probe.status.get("error") or self._events_error
+            return []
+        self._events_error = answer["error"]
+        lines: list[str] = answer["lines"]
+        return lines
 
     @property
     def complete(self) -> bool:
+        """Whether all probes have had their chance, and NVML's events too if we need them."""
         needs_events = "events_error" in self.latest.get("probe", {}).get("kernel log", {})
-        return super().complete and not (needs_events and self._events_error is None)
+        has_tried_events = self._events_error is not None
+        return super().complete and (has_tried_events or not needs_events)
 
     @property
     def storage_mount(self) -> str:
-        disks = self.latest.get("disk", {}).values()
-        return next(
-            (
-                f"{disk['mount']} {'ro' if disk['read_only'] else 'rw'}"
-                for disk in disks
-                if "mount" in disk
-            ),
-            "",
-        )
+        """A text that changes when the storage is mounted differently; empty if it is no disk."""
+        for disk in self.latest.get("disk", {}).values():
+            if "mount" in disk:
+                mode = "ro" if disk["read_only"] else "rw"
+                return f"{disk['mount']} {mode}"
+        return ""
 
-    def _lines(self) -> tuple[list[KernelLogLine] | None, str]:
+    def _read_kernel_log(self) -> tuple[list[KernelLogLine] | None, str]:
+        """Return the new lines, or None if we did not read any. Also return the error, or ""."""
+        if not self._has_tried_gpus:
+            return None, ""
         try:
-            return self._log.read() if self._tried_gpus else None, ""
+            return self._kernel_log.read(), ""
         except OSError as error:
             return None, error.strerror or str(error)
 
     def close(self) -> None:
         super().close()
-        self._log.close()
-        self._events.close()
+        self._kernel_log.close()
+        self._events_probe.close()
 
 
 class RecordedDevice(MonitoredDevice):
     """Plays a recording through the probes."""
 
     def poll(self, now: float, moment: PlaybackState) -> HealthPoll:
+        """Let each probe answer with the recorded values, or hang if the recording says so."""
         calls = {
             name: (
                 "child.play",
@@ -179,12 +196,12 @@ class RecordedDevice(MonitoredDevice):
             )
             for name, signals in PROBES.items()
         }
-        reading = self._read(calls, {"clock": moment.reading["clock"]})
+        reading = self._read_probes(calls, {"clock": moment.reading["clock"]})
         return HealthPoll(
             now,
             moment.boot_id,
             moment.uptime_s,
             reading,
-            self._unreadable,
-            moment.lines if self._tried_gpus else None,
+            self._unreadable_signals,
+            moment.lines if self._has_tried_gpus else None,
         )

@@ -24,86 +24,89 @@ class HostProbe:
 
     def __init__(self, root: str = "") -> None:
         self._root = root
-        self._ticks = [0] * 8
-        # (process, its context switches): when we first saw it in state D.
-        self._waiting: dict[tuple[str, str], float] = {}
+        self._cpu_ticks = [0] * 8
+        # When we first saw each process in state D. The key is its name and its count of context
+        # switches, so a process that has run in between counts as a new one.
+        self._waiting_since: dict[tuple[str, str], float] = {}
         self._scanned_at = -SCAN_INTERVAL_S
 
     def __call__(self, now: float | None = None) -> dict[str, dict[str, HostValues]]:
-        memory = _fields(f"{self._root}/proc/meminfo")
-        available, total = (int(memory[name].split()[0]) for name in ("MemAvailable", "MemTotal"))
-        stuck = self._stuck(time.monotonic() if now is None else now)
-        return {
-            "host": {
-                "": {"memory_percent": _percent(total - available, total), **self._cpu(), **stuck}
-            },
-            "link": self._links(),
-        }
+        """Return the signals "host" and "link". ``now`` is a monotonic time."""
+        memory = _read_fields(f"{self._root}/proc/meminfo")
+        available_kb = int(memory["MemAvailable"].split()[0])
+        total_kb = int(memory["MemTotal"].split()[0])
+        memory_percent = _percent(total_kb - available_kb, total_kb)
+        stuck = self._find_stuck_process(time.monotonic() if now is None else now)
+        host = {"memory_percent": memory_percent, **self._measure_cpu(), **stuck}
+        return {"host": {"": host}, "link": self._read_links()}
 
-    def _cpu(self) -> HostValues:
-        before = self._ticks
-        self._ticks = [
-            int(word) for word in _text(f"{self._root}/proc/stat").split(maxsplit=9)[1:9]
+    def _measure_cpu(self) -> HostValues:
+        """Return how busy the CPUs were since the last call, and what the hypervisor stole."""
+        previous_ticks = self._cpu_ticks
+        # The file begins with the word "cpu", and the ticks of all CPUs in eight states.
+        words = _read_text(f"{self._root}/proc/stat").split(maxsplit=9)
+        self._cpu_ticks = [int(word) for word in words[1:9]]
+        spent = [
+            max(0, new - old) for new, old in zip(self._cpu_ticks, previous_ticks, strict=True)
         ]
-        _, _, _, idle, iowait, _, _, steal = spent = [
-            max(0, new - old) for new, old in zip(self._ticks, before, strict=True)
-        ]
+        _user, _nice, _system, idle, iowait, _irq, _softirq, steal = spent
         return {
             "cpu_percent": _percent(sum(spent) - idle - iowait, sum(spent)),
             "cpu_steal_percent": _percent(steal, sum(spent)),
         }
 
-    def _stuck(self, now: float) -> HostValues:
+    def _find_stuck_process(self, now: float) -> HostValues:
         """Find the process that has waited longest in the kernel without running once.
 
         One that does much I/O runs in between.
         """
         if now - self._scanned_at >= SCAN_INTERVAL_S:
-            waiting = []
-            for path in glob(f"{self._root}/proc/[0-9]*/status"):
-                with suppress(OSError, KeyError):
-                    if (
-                        "\nState:\tD" in _text(path)
-                        and (status := _fields(path))["PPid"] != KTHREADD
-                    ):
-                        waiting.append(
-                            (
-                                f"{status['Name']} (pid {status['Pid']})",
-                                status["voluntary_ctxt_switches"],
-                            )
-                        )
-            self._scanned_at, self._waiting = (
-                now,
-                {key: self._waiting.get(key, now) for key in waiting},
-            )
+            self._waiting_since = {
+                key: self._waiting_since.get(key, now) for key in self._list_waiting_processes()
+            }
+            self._scanned_at = now
         since, process = min(
-            ((since, key[0]) for key, since in self._waiting.items()),
+            ((since, process) for (process, _switches), since in self._waiting_since.items()),
             default=(self._scanned_at, ""),
         )
         return {"stuck_seconds": round(self._scanned_at - since), "stuck_process": process}
 
-    def _links(self) -> dict[str, HostValues]:
+    def _list_waiting_processes(self) -> list[tuple[str, str]]:
+        """Return the name and the count of context switches of each process in state D."""
+        waiting = []
+        for path in glob(f"{self._root}/proc/[0-9]*/status"):
+            with suppress(OSError, KeyError):
+                if "\nState:\tD" not in _read_text(path):  # this is cheaper than parsing each file
+                    continue
+                status = _read_fields(path)
+                if status["PPid"] != KTHREADD:
+                    process = f"{status['Name']} (pid {status['Pid']})"
+                    waiting.append((process, status["voluntary_ctxt_switches"]))
+        return waiting
+
+    def _read_links(self) -> dict[str, HostValues]:
+        """Return the state and the error counters of each Ethernet card and InfiniBand port."""
         links: dict[str, HostValues] = {}
         # Virtual interfaces have no device.
         for card in map(os.path.dirname, glob(f"{self._root}/sys/class/net/*/device")):
             with suppress(OSError):
-                counters = _counters(
+                counters = _read_counters(
                     card, errors="statistics/rx_errors", outages="carrier_down_count"
                 )
                 links[os.path.basename(card)] = {
                     "kind": "ethernet",
-                    "up": int(_text(f"{card}/operstate") in ("up", "unknown")),
+                    "up": int(_read_text(f"{card}/operstate") in ("up", "unknown")),
                     **counters,
                 }
         for port in glob(f"{self._root}/sys/class/infiniband/*/ports/*"):
             with suppress(OSError):
                 *_, card, _, number = port.split("/")
-                counters = _counters(
+                counters = _read_counters(
                     port, errors="counters/symbol_error", outages="counters/link_downed"
                 )
                 links[f"{card} port {number}"] = {
                     "kind": "infiniband",
-                    "up": int("ACTIVE" in _text(f"{port}/state")),
+                    "up": int("ACTIVE" in _read_text(f"{port}/state")),
                     **counters,
                 }
         return links
@@ -121,11 +124,10 @@ def read_disks(folders: dict[str, str]) -> dict[str, dict[str, HostValues]]:
     for folder, use in folders.items():
         with suppress(FileNotFoundError):
             usage = os.statvfs(folder)
-            values: HostValues = {
-                "use": use,
-                "read_only": bool(usage.f_flag & os.ST_RDONLY)
-                or (use == "temporary" and _refuses_files(folder)),
-            }
+            is_read_only = bool(usage.f_flag & os.ST_RDONLY)
+            if not is_read_only and use == "temporary":
+                is_read_only = _refuses_files(folder)
+            values: HostValues = {"use": use, "read_only": is_read_only}
             if use == "storage":
                 info = os.stat(folder)
                 values["mount"] = f"{info.st_dev}:{info.st_ino}"
@@ -134,12 +136,14 @@ def read_disks(folders: dict[str, str]) -> dict[str, dict[str, HostValues]]:
                     "free_mb": usage.f_bavail * usage.f_frsize >> 20,
                     "free_percent": _percent(usage.f_bavail, usage.f_blocks),
                 }
-            disks[folder] = values | ({"free_files": usage.f_favail} if usage.f_files else {})
+            if usage.f_files:
+                values["free_files"] = usage.f_favail
+            disks[folder] = values
     return {"disk": disks}
 
 
 def _refuses_files(folder: str) -> bool:
-    """Try to create a nameless file.
+    """Return whether the file system refuses to create a nameless file in ``folder``.
 
     A file system that shut down after an error may still claim to be writable.
     """
@@ -150,23 +154,24 @@ def _refuses_files(folder: str) -> bool:
     return False
 
 
-def _counters(folder: str, **files: str) -> HostValues:
+def _read_counters(folder: str, **files: str) -> HostValues:
     counters: HostValues = {}
     for name, file in files.items():
         with suppress(OSError, ValueError):  # not every driver has every counter
-            counters[name] = int(_text(f"{folder}/{file}"))
+            counters[name] = int(_read_text(f"{folder}/{file}"))
     return counters
 
 
-def _text(path: str) -> str:
+def _read_text(path: str) -> str:
     with open(path, "rb", buffering=0) as file:
         return file.read().decode(errors="replace").strip()
 
 
-def _fields(path: str) -> dict[str, str]:
+def _read_fields(path: str) -> dict[str, str]:
+    """Read a file with lines of the form "name: value"."""
     return {
         name: value.strip()
-        for name, _, value in (line.partition(":") for line in _text(path).split("\n"))
+        for name, _, value in (line.partition(":") for line in _read_text(path).split("\n"))
     }
 
 

@@ -53,6 +53,6 @@ def parse_kmsg(records: bytes, now: float) -> list[KernelLogLine]:
     ``now``: monotonic, like the kernel's timestamps.
     """
     return [
-        KernelLogLine(int(number), now - int(at) / 1e6, text)
-        for number, at, text in _RECORD.findall(records.decode(errors="replace"))
+        KernelLogLine(int(number), age_s=now - int(microseconds) / 1e6, text=text)
+        for number, microseconds, text in _RECORD.findall(records.decode(errors="replace"))
     ]

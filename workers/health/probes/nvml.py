@@ -9,7 +9,7 @@ from typing import Any
 
 import pynvml as nv
 
-LOST = (nv.NVML_ERROR_GPU_IS_LOST, nv.NVML_ERROR_RESET_REQUIRED)
+GPU_LOST_ERRORS = (nv.NVML_ERROR_GPU_IS_LOST, nv.NVML_ERROR_RESET_REQUIRED)
 RETIREMENT_CAUSES = (
     nv.NVML_PAGE_RETIREMENT_CAUSE_MULTIPLE_SINGLE_BIT_ECC_ERRORS,
     nv.NVML_PAGE_RETIREMENT_CAUSE_DOUBLE_BIT_ECC_ERROR,
@@ -28,22 +28,25 @@ def _memory_percent(gpu: Any) -> Any:
 
 
 def _recovery_action(gpu: Any) -> Any:
+    """Return the driver's code for what would repair this GPU; 0 if it needs nothing."""
     (answer,) = nv.nvmlDeviceGetFieldValues(gpu, [nv.NVML_FI_DEV_GET_GPU_RECOVERY_ACTION])
     if answer.nvmlReturn != nv.NVML_SUCCESS:
         raise nv.NVMLError(answer.nvmlReturn)
     return answer.value.uiVal
 
 
-def _nvlinks(gpu: Any) -> int:
+def _count_active_nvlinks(gpu: Any) -> int:
     active = 0
     for link in range(nv.NVML_NVLINK_MAX_LINKS):
         # The GPU has no such link.
         with suppress(nv.NVMLError_NotSupported, nv.NVMLError_InvalidArgument):
-            active += nv.nvmlDeviceGetNvLinkState(gpu, link) == nv.NVML_FEATURE_ENABLED
+            if nv.nvmlDeviceGetNvLinkState(gpu, link) == nv.NVML_FEATURE_ENABLED:
+                active += 1
     return active
 
 
 def _fill_structure(query: Callable[..., Any], gpu: Any, structure: Any) -> Any:
+    """Call a function of NVML that writes its answer into ``structure``, and return that."""
     query(gpu, byref(structure))
     return structure
 
@@ -79,7 +82,7 @@ QUERIES: dict[str, Callable[[Any], Any]] = {
     "retirement_pending": lambda gpu: bool(nv.nvmlDeviceGetRetiredPagesPendingStatus(gpu)),
     "pcie_lanes": nv.nvmlDeviceGetCurrPcieLinkWidth,
     "pcie_replays": nv.nvmlDeviceGetPcieReplayCounter,
-    "nvlinks": _nvlinks,
+    "nvlinks": _count_active_nvlinks,
     "mig": lambda gpu: nv.nvmlDeviceGetMigMode(gpu)[0] == nv.NVML_DEVICE_MIG_ENABLE,
     "exclusive": lambda gpu: nv.nvmlDeviceGetComputeMode(gpu) != nv.NVML_COMPUTEMODE_DEFAULT,
     "fabric_state": lambda gpu: (
@@ -92,7 +95,7 @@ class NvidiaGpuProbe:
     """Reads NVIDIA GPUs through NVML."""
 
     def __init__(self) -> None:
-        self._open = False
+        self._is_open = False
 
     def __call__(self, release: bool) -> dict[str, Any]:
         """Read all GPUs.
@@ -101,16 +104,19 @@ class NvidiaGpuProbe:
         reset.
         """
         try:
-            if not self._open:
+            if not self._is_open:
                 nv.nvmlInit()
-                self._open = True
+                self._is_open = True
             gpus = {str(index): _read_gpu(index) for index in range(nv.nvmlDeviceGetCount())}
             reading = {"driver": {"": {"gpus": len(gpus), "error": ""}}, "gpu": gpus}
         except nv.NVMLError as error:
-            count = {"gpus": 0} if error.value == nv.NVML_ERROR_DRIVER_NOT_LOADED else {}
-            release, reading = True, {"driver": {"": {"error": error_name(error), **count}}}
-        if release and self._open:
-            self._open = False
+            driver: dict[str, Any] = {"error": error_name(error)}
+            if error.value == nv.NVML_ERROR_DRIVER_NOT_LOADED:
+                driver["gpus"] = 0
+            reading = {"driver": {"": driver}}
+            release = True  # so that the next call opens NVML again
+        if release and self._is_open:
+            self._is_open = False
             with suppress(nv.NVMLError):
                 nv.nvmlShutdown()
         return reading
@@ -130,16 +136,15 @@ def _read_gpu(index: int) -> dict[str, Any]:
         try:
             values[name] = query(gpu)
         except nv.NVMLError as error:
-            if error.value in LOST:
+            if error.value in GPU_LOST_ERRORS:
                 values["error"] = error_name(error)
     return values
 
 
 def read_memory() -> dict[str, Any]:
-    """Return ``uuid``, ``total`` and ``used`` bytes and the bytes of its ``processes`` for each GPU
-    that reports them.
+    """Return the memory of each GPU that reports it, by index. Raises NVMLError.
 
-    Raises NVMLError.
+    Each has its ``uuid``, its ``total`` and ``used`` bytes, and the bytes of its ``processes``.
     """
     nv.nvmlInit()
     try:
@@ -147,32 +152,33 @@ def read_memory() -> dict[str, Any]:
         for index in range(nv.nvmlDeviceGetCount()):
             with suppress(nv.NVMLError):
                 gpu = nv.nvmlDeviceGetHandleByIndex(index)
-                memory, uuid = nv.nvmlDeviceGetMemoryInfo(gpu), nv.nvmlDeviceGetUUID(gpu)
+                memory = nv.nvmlDeviceGetMemoryInfo(gpu)
+                uuid = nv.nvmlDeviceGetUUID(gpu)
                 gpus[str(index)] = {
                     "uuid": uuid,
                     "total": memory.total,
                     "used": memory.used,
-                    "processes": _processes(gpu),
+                    "processes": _read_process_memory(gpu),
                 }
         return gpus
     finally:
         nv.nvmlShutdown()
 
 
-def _processes(gpu: Any) -> dict[int, int]:
+def _read_process_memory(gpu: Any) -> dict[int, int]:
     """Return the bytes of each process, also of a desktop and of the clients of MPS.
 
     Under Windows, NVML knows no sizes.
     """
-    found: dict[int, int] = {}
+    bytes_by_pid: dict[int, int] = {}
     for query in (
         nv.nvmlDeviceGetComputeRunningProcesses_v3,
         nv.nvmlDeviceGetGraphicsRunningProcesses_v3,
         nv.nvmlDeviceGetMPSComputeRunningProcesses_v3,
     ):
         with suppress(nv.NVMLError):
-            found |= {process.pid: process.usedGpuMemory or 0 for process in query(gpu)}
-    return found
+            bytes_by_pid |= {process.pid: process.usedGpuMemory or 0 for process in query(gpu)}
+    return bytes_by_pid
 
 
 def error_name(error: Exception) -> str:

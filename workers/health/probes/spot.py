@@ -13,6 +13,7 @@ from contextlib import suppress
 from datetime import datetime
 from email.utils import parsedate_to_datetime
 from pathlib import Path
+from typing import NamedTuple
 
 import httpx
 
@@ -23,10 +24,16 @@ POLL_S = 1.0
 GOOGLE_S = 30.0  # its notice names no time
 FIRMWARE = Path("/sys/class/dmi/id")
 AZURE_TAG = "7783-7084-3265-9085-8269-3286-77"  # tells Azure from other machines with Hyper-V
-SpotTermination = tuple[str, float] | None  # what the cloud does, and when, in Unix seconds
 
 
-def _poll_aws(http: httpx.Client) -> SpotTermination:
+class SpotTermination(NamedTuple):
+    """What the cloud is going to do to this machine, and when."""
+
+    message: str
+    at: float  # Unix seconds
+
+
+def _poll_aws(http: httpx.Client) -> SpotTermination | None:
     token = (
         http.put("/latest/api/token", headers={"X-aws-ec2-metadata-token-ttl-seconds": "60"})
         .raise_for_status()
@@ -38,23 +45,22 @@ def _poll_aws(http: httpx.Client) -> SpotTermination:
     if answer.status_code == httpx.codes.NOT_FOUND:
         return None
     notice = answer.raise_for_status().json()
-    return f"AWS will {notice['action']} this spot instance", datetime.fromisoformat(
-        notice["time"]
-    ).timestamp()
+    message = f"AWS will {notice['action']} this spot instance"
+    return SpotTermination(message, datetime.fromisoformat(notice["time"]).timestamp())
 
 
-def _poll_google(http: httpx.Client) -> SpotTermination:
+def _poll_google(http: httpx.Client) -> SpotTermination | None:
     answer = http.get(
         "/computeMetadata/v1/instance/preempted", headers={"Metadata-Flavor": "Google"}
     ).raise_for_status()
-    return (
-        ("Google Cloud is preempting this machine", time.time() + GOOGLE_S - POLL_S)
-        if answer.text.strip() == "TRUE"
-        else None
-    )
+    if answer.text.strip() != "TRUE":
+        return None
+    # The notice may have appeared just after our last poll.
+    ends_at = time.time() + GOOGLE_S - POLL_S
+    return SpotTermination("Google Cloud is preempting this machine", ends_at)
 
 
-def _poll_azure(http: httpx.Client) -> SpotTermination:
+def _poll_azure(http: httpx.Client) -> SpotTermination | None:
     def get(path: str) -> httpx.Response:
         return http.get(f"/metadata/{path}", headers={"Metadata": "true"}).raise_for_status()
 
@@ -63,14 +69,16 @@ def _poll_azure(http: httpx.Client) -> SpotTermination:
     if not events:
         return None
     # All machines of a scale set get each event.
-    name = get("instance/compute/name?api-version=2021-02-01&format=text").text.strip()
-    own = [event["NotBefore"] for event in events if name in event["Resources"]]
-    # Empty: it has begun.
-    times = [parsedate_to_datetime(text).timestamp() if text else time.time() for text in own]
-    return ("Azure is evicting this machine", min(times)) if times else None
+    machine_name = get("instance/compute/name?api-version=2021-02-01&format=text").text.strip()
+    start_texts = [event["NotBefore"] for event in events if machine_name in event["Resources"]]
+    # An event without a time has already begun.
+    times = [
+        parsedate_to_datetime(text).timestamp() if text else time.time() for text in start_texts
+    ]
+    return SpotTermination("Azure is evicting this machine", min(times)) if times else None
 
 
-CLOUDS: dict[str, Callable[[httpx.Client], SpotTermination]] = {
+CLOUDS: dict[str, Callable[[httpx.Client], SpotTermination | None]] = {
     "aws": _poll_aws,
     "google": _poll_google,
     "azure": _poll_azure,
@@ -88,31 +96,42 @@ def detect_cloud(firmware: Path = FIRMWARE) -> str | None:
 
 
 class SpotWatcher:
-    """Asks in a thread until ``close``. ``cloud``: a key of CLOUDS, "auto" or "none"."""
+    """Polls the cloud's metadata service at ``url`` in a thread, until ``close``.
+
+    ``cloud``: a key of CLOUDS, "auto" or "none".
+    """
 
     def __init__(self, cloud: str, url: str) -> None:
-        self._found: SpotTermination = None
+        self._termination: SpotTermination | None = None
         self._closed = threading.Event()
-        ask = CLOUDS.get((detect_cloud() or "") if cloud == "auto" else cloud)
+        if cloud == "auto":
+            cloud = detect_cloud() or "none"
+        ask = CLOUDS.get(cloud)
         if ask:
             threading.Thread(target=self._watch, args=(ask, url), name="spot", daemon=True).start()
 
     def notice(self) -> SpotNotice | None:
-        found = self._found
-        return None if found is None else SpotNotice(found[0], found[1] - time.time())
+        """Return the cloud's notice with the seconds that are left; None if there is none."""
+        termination = self._termination
+        if termination is None:
+            return None
+        return SpotNotice(termination.message, termination.at - time.time())
 
     def close(self) -> None:
         self._closed.set()
 
-    def _watch(self, ask: Callable[[httpx.Client], SpotTermination], url: str) -> None:
+    def _watch(self, ask: Callable[[httpx.Client], SpotTermination | None], url: str) -> None:
         has_failed = False
         # Plain HTTP on a link-local address.
         with httpx.Client(base_url=url, timeout=5.0, trust_env=False, verify=False) as http:
             while not self._closed.is_set():
                 try:
-                    found = ask(http)
+                    termination = ask(http)
                     has_failed = False
-                    self._found = found and min(found, self._found or found, key=lambda one: one[1])
+                    previous = self._termination
+                    if termination and previous and previous.at < termination.at:
+                        termination = previous  # a repeated notice must not move the deadline
+                    self._termination = termination
                 except (
                     httpx.HTTPError,
                     httpx.InvalidURL,

@@ -22,21 +22,24 @@ class XidReader:
 
     def __init__(self) -> None:
         self._is_open = False
-        self._events: Any = None
-        self._watched: set[int] = set()
+        self._event_set: Any = None
+        self._watched_indexes: set[int] = set()
         # By handle; a lost GPU no longer answers with its address.
         self._addresses: dict[int | None, str] = {}
 
     def __call__(self) -> dict[str, Any]:
-        """Return the new XIDs as ``lines`` in the form of the kernel log, and the ``error`` for
-        which some may go unseen.
+        """Return the new XIDs as ``lines`` in the form of the kernel log.
+
+        ``error`` says why some may go unseen. It is empty if we watch all GPUs.
         """
         lines: list[str] = []
         try:
             error = self._register()
             with suppress(nv.NVMLError_Timeout):
-                while self._watched and len(lines) < EVENTS_PER_POLL:
-                    lines.append(self._as_line(nv.nvmlEventSetWait_v2(self._events, WAIT_MS)))
+                while self._watched_indexes and len(lines) < EVENTS_PER_POLL:
+                    lines.append(
+                        self._format_as_log_line(nv.nvmlEventSetWait_v2(self._event_set, WAIT_MS))
+                    )
         except nv.NVMLError as failure:
             error = error_name(failure)
             self._close()
@@ -47,34 +50,33 @@ class XidReader:
         if not self._is_open:
             nv.nvmlInit()
             self._is_open = True
-            self._events = nv.nvmlEventSetCreate()
+            self._event_set = nv.nvmlEventSetCreate()
         refusal = ""
-        for index in sorted(set(range(nv.nvmlDeviceGetCount())) - self._watched):
+        for index in sorted(set(range(nv.nvmlDeviceGetCount())) - self._watched_indexes):
             try:
                 gpu = nv.nvmlDeviceGetHandleByIndex(index)
                 self._addresses[cast(gpu, c_void_p).value] = pci_address(gpu)
-                nv.nvmlDeviceRegisterEvents(gpu, nv.nvmlEventTypeXidCriticalError, self._events)
-                self._watched.add(index)
+                nv.nvmlDeviceRegisterEvents(gpu, nv.nvmlEventTypeXidCriticalError, self._event_set)
+                self._watched_indexes.add(index)
             except nv.NVMLError as error:
                 refusal = refusal or f"{error_name(error)} for GPU {index}"
         return refusal
 
-    def _as_line(self, event: Any) -> str:
-        address = self._addresses.get(cast(event.device, c_void_p).value) or pci_address(
-            event.device
-        )
+    def _format_as_log_line(self, event: Any) -> str:
+        handle = cast(event.device, c_void_p).value
+        address = self._addresses.get(handle) or pci_address(event.device)
         return f"NVRM: Xid (PCI:{address}): {event.eventData}, from an NVML event"
 
     def _close(self) -> None:
-        if self._events is not None:
+        if self._event_set is not None:
             with suppress(nv.NVMLError):
-                nv.nvmlEventSetFree(self._events)
+                nv.nvmlEventSetFree(self._event_set)
         if self._is_open:
             with suppress(nv.NVMLError):
                 nv.nvmlShutdown()
         self._is_open = False
-        self._events = None
-        self._watched = set()
+        self._event_set = None
+        self._watched_indexes = set()
         self._addresses = {}
 
 

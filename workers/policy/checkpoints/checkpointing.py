@@ -71,58 +71,74 @@ def committing_generation(group: Group) -> int | None:
     return group.generation.number if group.stage in COMMITS_IN else None
 
 
-def has_running_task(seen: GroupObservation) -> bool:
-    """Return whether a task is running that the next one must wait for."""
-    return any(not (isinstance(task, VerifyCheckpoint) and task.drilled) for task in seen.tasks)
+def has_running_task(observation: GroupObservation) -> bool:
+    """Return whether a checkpoint task is running that the next one must wait for.
+
+    That is any task but the read-back of a checkpoint that a drill has damaged.
+    """
+    return any(
+        not (isinstance(task, VerifyCheckpoint) and task.drilled) for task in observation.tasks
+    )
 
 
 def has_tried_saving(group: Group, step: int) -> bool:
     """Return whether this generation has saved ``step``, or has just failed to."""
-    key = (group.generation.number, step)
-    is_saved = any((c.generation, c.step) == key for c in group.stored.checkpoints)
-    return is_saved or key == group.checkpointing.failed
+    generation_and_step = (group.generation.number, step)
+    is_saved = any(
+        (record.generation, record.step) == generation_and_step
+        for record in group.stored.checkpoints
+    )
+    return is_saved or generation_and_step == group.checkpointing.failed
 
 
 # while ranks train
 
 
 def decide_checkpointing(
-    group: Group, seen: GroupObservation, now: float
+    group: Group, observation: GroupObservation, now: float
 ) -> tuple[Group, tuple[CoordinatorAction, ...]]:
-    """Return the next action for the pinned step or the newest checkpoint.
+    """Return the next action for the pinned step or the newest checkpoint while ranks train.
 
-    If both are done, request another checkpoint.
+    If both are done, request another checkpoint when one is due.
     """
-    statuses = [agent.status for agent in seen.agents if agent.status is not None]
-    leaves_soon = group.generation.move is not None and not group.generation.move.save
-    if group.stage is not CoordinatorState.TRAINING or leaves_soon or not group.is_stepping:
+    statuses = [agent.status for agent in observation.agents if agent.status is not None]
+    moves_without_saving = group.generation.move is not None and not group.generation.move.save
+    if (
+        group.stage is not CoordinatorState.TRAINING
+        or moves_without_saving
+        or not group.is_stepping
+    ):
         return group, ()
-    if has_running_task(seen) or len(statuses) < len(group.spec.nodes) or is_only_held(group, seen):
+    all_nodes_reported = len(statuses) >= len(group.spec.nodes)
+    # A step that is pinned only to verify a resume must neither be saved nor unpinned here.
+    if has_running_task(observation) or not all_nodes_reported or is_only_held(group, observation):
         return group, ()
-    step, stale = find_common_pin(statuses, group.spec.world_size)
+    step, stale_pins = find_common_pin(statuses, group.spec.world_size)
+    # Skip a step whose replicas may differ, or whose weights may be NaN.
     if step is not None and (group.replicas.bars(step) or is_nan_in_doubt(group, step)):
-        return _note(group, missed=True), _unpin({step})
-    trial = _next_trial(group, step)
-    if trial is not None:
-        return group, (trial,)
+        return _with_checkpointing(group, missed=True), _plan_unpin({step})
+    restore_test = _plan_restore_test(group, step)
+    if restore_test is not None:
+        return group, (restore_test,)
+    # The state from before a resume that differed is saved at once, even after failed saves.
     if step is not None and step == group.step_to_keep and not has_tried_saving(group, step):
         return group, (SaveCheckpoint(group.generation.number, step),)
-    waits = now < group.checkpointing.retry_at or seen.storage_hangs
-    pins = stale if step is None else {step}
+    must_back_off = now < group.checkpointing.retry_at or observation.storage_hangs
+    pins = stale_pins if step is None else {step}
     stored_step = group.checkpoint_step or 0
-    done = {pin for pin in pins if has_tried_saving(group, pin) or pin <= stored_step}
-    if step is not None and waits:
-        done.add(step)
-    check = plan_read_back(group)
-    if check is not None:
-        return group, (*_unpin(done), check)
-    if done:
-        return group, _unpin(done)
+    needless_pins = {pin for pin in pins if has_tried_saving(group, pin) or pin <= stored_step}
+    if step is not None and must_back_off:
+        needless_pins.add(step)
+    read_back = plan_read_back(group)
+    if read_back is not None:
+        return group, (*_plan_unpin(needless_pins), read_back)
+    if needless_pins:
+        return group, _plan_unpin(needless_pins)
     if step is not None:
         return group, (SaveCheckpoint(group.generation.number, step),)
-    if stale:
-        return _record_missed_step(group, now, min(stale)), _unpin(stale)
-    if waits:
+    if stale_pins:
+        return _record_missed_step(group, now, min(stale_pins)), _plan_unpin(stale_pins)
+    if must_back_off:
         return group, ()
     return _request_if_due(group, statuses, now)
 
@@ -130,52 +146,57 @@ def decide_checkpointing(
 def _request_if_due(
     group: Group, statuses: list[AgentStatus], now: float
 ) -> tuple[Group, tuple[RequestCheckpoint, ...]]:
+    """Ask the ranks to pin a step if a checkpoint is due by time, or if one was missed."""
     ranks = [rank for status in statuses for rank in status.ranks if not rank.serves]
+    # Holding a step to verify a resume, or a restart, may have cost a periodic checkpoint too.
     is_missed = (
         group.checkpointing.missed
         or has_hold_cost_checkpoint(group)
         or has_restart_cost_checkpoint(group)
     )
     # A rank pins only one step at a time.
-    makes_up = is_missed and not any(status.pinned for status in statuses)
-    wanted = choose_checkpoint_step(group, ranks, group.checkpointing.asked, now, missed=makes_up)
-    if wanted is None:
+    can_make_up = is_missed and not any(status.pinned for status in statuses)
+    step = choose_checkpoint_step(group, ranks, group.checkpointing.asked, now, missed=can_make_up)
+    if step is None:
         return group, ()
-    group = _note(group, asked=(group.generation.number, wanted), missed=False)
-    return group, (RequestCheckpoint(wanted),)
+    group = _with_checkpointing(group, asked=(group.generation.number, step), missed=False)
+    return group, (RequestCheckpoint(step),)
 
 
 def _record_missed_step(group: Group, now: float, step: int) -> Group:
-    """Note that only some ranks have pinned ``step``.
+    """Record that ``step`` cannot be saved, because only some ranks have pinned it.
 
-    We don't make up for a step that we asked for, or it might never end.
+    A later step makes up for it. That does not apply to a step that we have requested ourselves, or
+    the requests might never end.
     """
-    if group.checkpointing.missed:  # a rank that has dropped its snapshot pins the next one
+    # Report it only once. A rank that has dropped its snapshot pins the next one, alone again.
+    if group.checkpointing.missed:
         return group
     why = (
         "storage is slower than the checkpoint interval, or a rank has dropped or skipped its "
         "snapshot"
     )
-    if not group.checkpointing.failures:  # or this guess would hide the real error
+    if not group.checkpointing.failures:  # after a failed save, this guess would hide the error
         group = _add_event_once(
             group,
             now,
             EventReason.CHECKPOINT_FAILED,
             f"step {step} was not saved: {why}. KeepStep saves a later step",
         )
-    return _note(group, missed=group.checkpointing.asked != (group.generation.number, step))
+    was_requested = group.checkpointing.asked == (group.generation.number, step)
+    return _with_checkpointing(group, missed=not was_requested)
 
 
-def _next_trial(group: Group, pinned: int | None) -> TryRestore | None:
-    """Return a restore test for the first checkpoint, or for the next one after a failed test.
+def _plan_restore_test(group: Group, pinned_step: int | None) -> TryRestore | None:
+    """Return a restore test for the newest checkpoint, unless one of this attempt has passed.
 
-    Its snapshot must still be pinned.
+    The test compares it with its snapshots, so these must still be pinned.
     """
     newest = _newest_checkpoint(group)
-    state = group.checkpointing
-    if newest is None or state.restores or state.tried == newest.url:
+    has_test_passed = group.checkpointing.restores
+    if newest is None or has_test_passed or group.checkpointing.tried == newest.url:
         return None
-    if (newest.generation, newest.step) != (group.generation.number, pinned):
+    if (newest.generation, newest.step) != (group.generation.number, pinned_step):
         return None
     return TryRestore(newest.url, newest.step)
 
@@ -183,23 +204,24 @@ def _next_trial(group: Group, pinned: int | None) -> TryRestore | None:
 def plan_read_back(group: Group) -> VerifyCheckpoint | None:
     """Return the task that reads the newest checkpoint back, which allows removing old ones.
 
-    None if its restore test failed.
+    Returns None if that was done already, or if the last restore test has failed.
     """
     newest = _newest_checkpoint(group)
-    state = group.checkpointing
-    if newest is None or state.restores is False or state.read_back == newest.url:
+    has_test_failed = group.checkpointing.restores is False
+    if newest is None or has_test_failed or group.checkpointing.read_back == newest.url:
         return None
     return VerifyCheckpoint(newest.url)
 
 
 def _newest_checkpoint(group: Group) -> CheckpointRecord | None:
+    """Return the last checkpoint that this attempt committed, unless a rollback abandoned it."""
     checkpoints = group.stored.checkpoints
     if not checkpoints or group.has_abandoned(checkpoints[-1]):
         return None
     return checkpoints[-1]
 
 
-def _unpin(steps: set[int]) -> tuple[UnpinSnapshots, ...]:
+def _plan_unpin(steps: set[int]) -> tuple[UnpinSnapshots, ...]:
     return (UnpinSnapshots(tuple(sorted(steps))),) if steps else ()
 
 
@@ -209,74 +231,83 @@ def _unpin(steps: set[int]) -> tuple[UnpinSnapshots, ...]:
 GroupWithTasks = tuple[Group, tuple[CheckpointTask, ...]]
 
 
-def apply_task_results(group: Group, seen: GroupObservation, now: float) -> GroupWithTasks:
+def apply_task_results(group: Group, observation: GroupObservation, now: float) -> GroupWithTasks:
     """Apply the results of finished tasks to the group.
 
     Return also the tasks that follow at once.
     """
     next_tasks: tuple[CheckpointTask, ...] = ()
-    for result in seen.results:
+    for result in observation.results:
         match result:
             case CheckpointSaved():
-                group, tasks = _take_saved(group, seen, result, now)
+                group, tasks = _apply_saved(group, observation, result, now)
             case RestoreTried():
-                group = _take_trial(group, result, now)
+                group = _apply_restore_test(group, result, now)
                 tasks = ()
             case CheckpointVerified():
-                group, tasks = _take_read(group, result, now)
+                group, tasks = _apply_read_back(group, result, now)
             case CheckpointsPruned():
-                group = _take_pruned(group, result, now)
+                group = _apply_pruned(group, result, now)
                 tasks = ()
+            # Storage is full, but retention still keeps older checkpoints that it can give up.
             case TaskFailed(is_full=True) if count_older(group, now):
-                group, tasks = _free_storage(_take_failure(group, result, now), now)
+                group, tasks = _free_storage(_apply_task_failure(group, result, now), now)
             case TaskFailed():
-                group = _take_failure(group, result, now)
+                group = _apply_task_failure(group, result, now)
                 tasks = ()
-            case _:
+            case _:  # ``compare_replicas`` takes a DifferenceNamed
                 continue
         next_tasks += tasks
     return group, next_tasks
 
 
-def _take_saved(
-    group: Group, seen: GroupObservation, result: CheckpointSaved, now: float
+def _apply_saved(
+    group: Group, observation: GroupObservation, result: CheckpointSaved, now: float
 ) -> GroupWithTasks:
+    """Record a committed checkpoint. Returns the group and the tasks that follow at once."""
     record = result.record
-    if parse_base_name(record.url):
-        return _note(group, base_generation=record.generation), ()
+    if parse_base_name(record.url):  # it only serves to verify a resume, so it gets no record
+        return _with_checkpointing(group, base_generation=record.generation), ()
     may_commit = committing_generation(group) == record.generation
+    # The commit came after its generation had failed. The next one may restore an older step.
     if result.late and group.result.outcome is None and not may_commit:
         return group, (PruneCheckpoints((record.url,)),)
-    group = _note(group, failures=0, retry_at=0.0, missed=False)
-    if group.storage_wait is not None and group.stage in COMMITS_IN:
+    group = _with_checkpointing(group, failures=0, retry_at=0.0, missed=False)
+    if group.storage_wait is not None and group.stage in COMMITS_IN:  # storage works again
         group = replace(group, storage_wait=None, since=now)
-    if any(c.url == record.url for c in group.stored.checkpoints):
+    if any(known.url == record.url for known in group.stored.checkpoints):
         return group, ()
-    # Forget a differing step that is saved, before its record drops out.
+    # If the step from before a resume that differed has its checkpoint, forget that step now.
+    # Otherwise it would look unsaved once its record drops out of the list.
     group = group.with_verification(differing_step=group.step_to_keep)
     group = group.with_stored(checkpoints=(*group.stored.checkpoints, record)[-KEPT_RECORDS:])
-    size = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
+    summary = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
     if record.frozen_bytes:
         frozen_mib = record.frozen_bytes / 2**20
-        size += f". Of these, {frozen_mib:.1f} MiB are frozen and stored once per job"
-    remark = UNCOMPARED if is_uncompared(group, seen, record.step) else ""
-    text = f"step {record.step}: {size}{remark}"
+        summary += f". Of these, {frozen_mib:.1f} MiB are frozen and stored once per job"
+    remark = UNCOMPARED if is_uncompared(group, observation, record.step) else ""
+    text = f"step {record.step}: {summary}{remark}"
     return group.with_event(now, EventReason.CHECKPOINT_COMMITTED, text), ()
 
 
-def _take_trial(group: Group, result: RestoreTried, now: float) -> Group:
+def _apply_restore_test(group: Group, result: RestoreTried, now: float) -> Group:
+    """Record the result of a restore test, and tell the user with an event."""
     url = result.task.url
     step = result.task.step
-    group = _note(group, tried=url)
-    trials = [trial for trial in result.trials if trial is not None]
-    if len(trials) < len(result.trials):
+    group = _with_checkpointing(group, tried=url)
+    node_results = [node_result for node_result in result.trials if node_result is not None]
+    if len(node_results) < len(result.trials):
         return group  # ranks restarted during the test, so the next checkpoint is tested
     problems = [
-        f"node {index}: {trial.problem}" for index, trial in enumerate(trials) if trial.problem
+        f"node {index}: {node_result.problem}"
+        for index, node_result in enumerate(node_results)
+        if node_result.problem
     ]
-    group = _note(group, restores=not problems)
+    group = _with_checkpointing(group, restores=not problems)
     if problems:
-        damage = next((trial.problem for trial in trials if trial.damaged), None)
+        damage = next(
+            (node_result.problem for node_result in node_results if node_result.damaged), None
+        )
         if damage is not None:
             group = group.checked(now, url, damage)
         return group.with_event(
@@ -284,11 +315,11 @@ def _take_trial(group: Group, result: RestoreTried, now: float) -> Group:
             EventReason.CHECKPOINT_UNVERIFIED,
             f"step {step}: a restart from this checkpoint would fail. {'; '.join(problems)}",
         )
-    if all(trial.compared for trial in trials):
+    if all(node_result.compared for node_result in node_results):
         finding = "identical to the snapshot"
     else:
         finding = "checksums match (the snapshot was gone)"
-    seconds = max(trial.seconds for trial in trials)
+    seconds = max(node_result.seconds for node_result in node_results)
     text = (
         f"step {step}: read back in {seconds:.2f} s, {finding}. "
         "This tests the files, not whether your script saves all that it needs"
@@ -296,7 +327,8 @@ def _take_trial(group: Group, result: RestoreTried, now: float) -> Group:
     return group.with_event(now, EventReason.RESTORE_TESTED, text)
 
 
-def _take_read(group: Group, result: CheckpointVerified, now: float) -> GroupWithTasks:
+def _apply_read_back(group: Group, result: CheckpointVerified, now: float) -> GroupWithTasks:
+    """Record the result of reading a checkpoint back. If it is intact, remove old ones."""
     url = result.task.url
     drilled = result.task.drilled
     damage = result.damage
@@ -313,28 +345,33 @@ def _take_read(group: Group, result: CheckpointVerified, now: float) -> GroupWit
         )
     if drilled:
         return group, ()
-    urls: tuple[str, ...] = ()
+    urls_to_remove: tuple[str, ...] = ()
     if damage is None:
-        urls = plan_pruning(group, url, result.found, result.kept_steps, count_older(group, now))
-    tasks = (PruneCheckpoints(urls),) if urls else ()
-    return _note(group, read_back=url), tasks
+        urls_to_remove = plan_pruning(
+            group, url, result.found, result.kept_steps, count_older(group, now)
+        )
+    tasks = (PruneCheckpoints(urls_to_remove),) if urls_to_remove else ()
+    return _with_checkpointing(group, read_back=url), tasks
 
 
 def _free_storage(group: Group, now: float) -> GroupWithTasks:
-    """Give up older checkpoints for the next one.
+    """Note that storage is full, and start a retention that keeps fewer older checkpoints.
 
-    As always, retention first reads the newest one back.
+    As always, retention begins by reading the newest checkpoint back. So nothing happens if there
+    is none, or if the last restore test has failed.
     """
     newest = _newest_checkpoint(group)
     restored_url = group.restore.url if group.restore else None
     url = newest.url if newest else restored_url
     if not url or group.checkpointing.restores is False:
         return group, ()
-    group = _note(group, full_at=(*group.checkpointing.full_at[-1:], now))
+    last_two_times = (*group.checkpointing.full_at[-1:], now)
+    group = _with_checkpointing(group, full_at=last_two_times)
     return group, (VerifyCheckpoint(url),)
 
 
-def _take_pruned(group: Group, result: CheckpointsPruned, now: float) -> Group:
+def _apply_pruned(group: Group, result: CheckpointsPruned, now: float) -> Group:
+    """Record which checkpoints retention has removed, and warn about those that it could not."""
     for problem in result.stuck:
         group = _add_event_once(
             group,
@@ -353,16 +390,17 @@ def _take_pruned(group: Group, result: CheckpointsPruned, now: float) -> Group:
     )
 
 
-def _take_failure(group: Group, failed: TaskFailed, now: float) -> Group:
-    """Record a failed task."""
+def _apply_task_failure(group: Group, failed: TaskFailed, now: float) -> Group:
+    """Record a failed task, and tell the user what its failure means."""
     match failed.task:
         case SaveCheckpoint(generation, step, is_base=True):
             text = (
                 "the newest state is saved, but its resume will not be verified, "
                 f"because step {step} is not: {failed.problem}"
             )
-            group = _note(group, base_generation=generation)
+            group = _with_checkpointing(group, base_generation=generation)
             return group if failed.unwanted else group.with_event(now, EventReason.ENDING, text)
+        # The final checkpoint cannot be made up for later, so wait for storage and retry.
         case SaveCheckpoint(step=step, last=True) if (
             failed.storage_away and group.may_wait_to_save and group.stage in COMMITS_IN
         ):
@@ -373,10 +411,12 @@ def _take_failure(group: Group, failed: TaskFailed, now: float) -> Group:
                 retry_at=now + storage_backoff_s(waited_s),
             )
         case SaveCheckpoint():
-            return _take_failed_save(group, failed.task, failed, now)
+            return _apply_failed_save(group, failed.task, failed, now)
         case TryRestore(url, step):
             text = f"step {step}: the restore test did not finish: {failed.problem}"
-            return _note(group, tried=url).with_event(now, EventReason.CHECKPOINT_UNVERIFIED, text)
+            return _with_checkpointing(group, tried=url).with_event(
+                now, EventReason.CHECKPOINT_UNVERIFIED, text
+            )
         case VerifyCheckpoint(url, drilled=True):
             return group.with_event(
                 now,
@@ -384,7 +424,7 @@ def _take_failure(group: Group, failed: TaskFailed, now: float) -> Group:
                 f"a drill damaged {url}, but reading it back failed: {failed.problem}",
             )
         case VerifyCheckpoint(url):
-            return _note(group, read_back=url).with_event(
+            return _with_checkpointing(group, read_back=url).with_event(
                 now,
                 EventReason.RETENTION_FAILED,
                 f"old checkpoints were not removed: {failed.problem}",
@@ -400,30 +440,42 @@ def _take_failure(group: Group, failed: TaskFailed, now: float) -> Group:
             )
 
 
-def _take_failed_save(group: Group, task: SaveCheckpoint, failed: TaskFailed, now: float) -> Group:
-    """Record a failed save. Wait before the next one, longer each time."""
+def _apply_failed_save(group: Group, task: SaveCheckpoint, failed: TaskFailed, now: float) -> Group:
+    """Record a failed save, and decide when and what to try next.
+
+    If storage or a node is to blame, the next save waits, longer after each failure. A final save
+    falls back to an older step if a snapshot is unusable, and is repeated if an agent has died.
+    """
     text = f"step {task.step}: {failed.problem}"
-    group = _note(group, failed=(task.generation, task.step))
+    group = _with_checkpointing(group, failed=(task.generation, task.step))
     if not (failed.unwanted or failed.unusable):
         failures = group.checkpointing.failures + 1
-        group = _note(group, failures=failures, retry_at=now + checkpoint_backoff_s(failures))
+        group = _with_checkpointing(
+            group, failures=failures, retry_at=now + checkpoint_backoff_s(failures)
+        )
     if task.last and failed.unusable:
-        group = _note(group, last_unusable=(*group.checkpointing.last_unusable, task.step))
+        group = _with_checkpointing(
+            group, last_unusable=(*group.checkpointing.last_unusable, task.step)
+        )
         text += ". KeepStep saves an older step instead, if all ranks have one"
     elif task.last:
         tries = group.checkpointing.last_tries + 1
         may_retry = failed.agent_died and tries < LAST_TRIES
-        group = _note(group, last_tries=tries, last_problem=None if may_retry else text)
+        # Setting ``last_problem`` ends the tries.
+        group = _with_checkpointing(
+            group, last_tries=tries, last_problem=None if may_retry else text
+        )
     return group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
 
 
-def _note(group: Group, **changes: Any) -> Group:
+def _with_checkpointing(group: Group, **changes: Any) -> Group:
     return replace(group, checkpointing=replace(group.checkpointing, **changes))
 
 
 def _add_event_once(group: Group, now: float, reason: EventReason, text: str) -> Group:
-    known = any(
+    """Add an event, unless this generation has the same one already."""
+    is_recorded = any(
         (event.reason, event.message, event.generation) == (reason, text, group.generation.number)
         for event in group.log.events
     )
-    return group if known else group.with_event(now, reason, text)
+    return group if is_recorded else group.with_event(now, reason, text)

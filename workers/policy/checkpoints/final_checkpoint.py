@@ -41,154 +41,203 @@ GONE = "a node that held part of the final state is gone"
 NO_STORAGE = "a node that holds part of the final state cannot use the storage"
 STUCK = "processes that hold the final state survived SIGKILL"
 
+# Actions to take (empty: wait), or why the state cannot be saved, or None: nothing is left to do.
 FinalSaveResult = tuple[CoordinatorAction, ...] | str | None
 
 
-def save_final_checkpoint(group: Group, seen: GroupObservation, now: float) -> FinalSaveResult:
+def save_final_checkpoint(
+    group: Group, observation: GroupObservation, now: float
+) -> FinalSaveResult:
     """Take the next step toward the final checkpoint.
 
     Return actions (empty: wait), a message if the state cannot be saved, or None once it is stored.
     """
-    base_tasks = {task for task in seen.tasks if isinstance(task, SaveCheckpoint) and task.is_base}
-    result = _save_newest(group, replace(seen, tasks=seen.tasks - base_tasks), now)
-    if result is not None or not _wants_base(group, seen, now):
+    # A base checkpoint is written last, and must not look like a task that the newest waits for.
+    base_tasks = {
+        task for task in observation.tasks if isinstance(task, SaveCheckpoint) and task.is_base
+    }
+    result = _save_newest(group, replace(observation, tasks=observation.tasks - base_tasks), now)
+    if result is not None or not _wants_base(group, observation, now):
         return result
-    return () if base_tasks else _save_base(group, seen)
+    return () if base_tasks else _plan_base_save(group, observation)
 
 
-def _wants_base(group: Group, seen: GroupObservation, now: float) -> bool:
-    """Return whether the job is being suspended or preempted, and can afford one more write."""
+def _wants_base(group: Group, observation: GroupObservation, now: float) -> bool:
+    """Return whether to add a base checkpoint, with which the next attempt verifies its resume.
+
+    The job must be about to be suspended or preempted, and have the time for one more write.
+    """
     if group.stage is not CoordinatorState.SAVING or group.result.outcome is not None:
         return False
-    if group.checkpointing.base_generation == group.generation.number:
+    has_tried = group.checkpointing.base_generation == group.generation.number
+    if has_tried:
         return False
     is_urgent = group.membership.vacate is not None and group.membership.vacate.urgent
-    if is_urgent or list_lost_agents(seen, now) or now - group.since > FINAL_SAVE_S:
+    if is_urgent or list_lost_agents(observation, now) or now - group.since > FINAL_SAVE_S:
         return False
     return group.end.will_resume if group.end else group.membership.should_vacate
 
 
-def _save_base(group: Group, seen: GroupObservation) -> tuple[CoordinatorAction, ...] | None:
-    """Save the snapshot from which the next attempt should repeat a step, if all ranks have it."""
+def _plan_base_save(
+    group: Group, observation: GroupObservation
+) -> tuple[CoordinatorAction, ...] | None:
+    """Return the task that saves the step from which the next attempt should verify its resume.
+
+    That takes a sketch to compare with, and a snapshot on all ranks. Returns None if no step has
+    both, or if the newest checkpoint is damaged or from another generation.
+    """
     if not group.stored.checkpoints:
         return None
     newest = group.stored.checkpoints[-1]
     if newest.generation != group.generation.number or newest.url in group.stored.damaged:
         return None
-    headers = [header for agent in seen.agents if agent.status for header in agent.status.sketches]
-    base_steps = {header.base_step for header in headers}
-    complete = {step for step in base_steps if is_in_all_slots(group, seen, step)}
-    usable = [header for header in headers if header.base_step in complete]
-    step = choose_repeat_base(group, newest.step, usable)
+    sketches = [
+        sketch for agent in observation.agents if agent.status for sketch in agent.status.sketches
+    ]
+    base_steps = {sketch.base_step for sketch in sketches}
+    steps_on_all_ranks = {step for step in base_steps if is_in_all_slots(group, observation, step)}
+    usable_sketches = [sketch for sketch in sketches if sketch.base_step in steps_on_all_ranks]
+    step = choose_repeat_base(group, newest.step, usable_sketches)
     return None if step is None else (SaveCheckpoint(group.generation.number, step, is_base=True),)
 
 
-def _save_newest(group: Group, seen: GroupObservation, now: float) -> FinalSaveResult:
-    absent = _find_absent_nodes(group, seen, now)
+def _save_newest(group: Group, observation: GroupObservation, now: float) -> FinalSaveResult:
+    """Take the next step toward storing the newest state that the present nodes have.
+
+    Returns actions (empty: wait), why it cannot be saved, or None once it is stored.
+    """
+    absent = _find_absent_nodes(group, observation, now)
     if not absent and group.result.reason == Reason.STORAGE_UNAVAILABLE:
-        absent = dict.fromkeys(nodes_without_storage(group, seen), NO_STORAGE)
-    seen = replace(seen, agents=tuple(a for a in seen.agents if a.index not in absent))
+        absent = dict.fromkeys(nodes_without_storage(group, observation), NO_STORAGE)
+    observation = replace(
+        observation,
+        agents=tuple(agent for agent in observation.agents if agent.index not in absent),
+    )
     newest = None
-    if list_checkpoint_writers(group, seen):
-        newest = find_state_in_memory(group, seen, group.checkpointing.last_unusable)
-    earlier = group.spec.committed_step if has_inherited(group, seen) else 0
-    is_stored = newest is not None and newest.step <= (group.checkpoint_step or earlier)
-    result: FinalSaveResult = _prepare(group, seen)
+    if list_checkpoint_writers(group, observation):
+        newest = find_state_in_memory(group, observation, group.checkpointing.last_unusable)
+    # Snapshots that are inherited from an earlier attempt may have a checkpoint of that attempt.
+    earlier_stored_step = group.spec.committed_step if has_inherited(group, observation) else 0
+    is_stored = newest is not None and newest.step <= (group.checkpoint_step or earlier_stored_step)
+
+    # Each phase returns None once it is done.
+    result: FinalSaveResult = _plan_preparation(group, observation)
+    # During a rollback, no state counts as the newest, but the ranks may still have a step to keep.
     if result is None and (newest is not None or (group.is_rolling_back and not absent)):
-        result = _write_kept(group, seen, newest)
+        result = _plan_kept_step_save(group, observation, newest)
     if result is None:
         if newest is None or is_stored:
-            result = _conclude(group, newest, absent)
+            result = _conclude_without_write(group, newest, absent)
         else:
-            result = _write(group, seen, newest, absent)
+            result = _plan_final_save(group, observation, newest, absent)
     if not isinstance(result, tuple):
         return result
+
+    # There is more to do. A wait for storage has no time limit, but everything else has.
     if group.storage_wait is not None and group.may_wait_to_save and not is_stored:
         return result if now >= group.storage_wait.retry_at else ()
-    if not _is_overdue(group, seen, now):
+    if not _is_overdue(group, observation, now):
         return result
-    return _shortfall(group, absent) if is_stored else f"not written within {FINAL_SAVE_S:.0f} s"
+    if is_stored:
+        return _explain_unsaved_steps(group, absent)
+    return f"not written within {FINAL_SAVE_S:.0f} s"
 
 
-def _is_overdue(group: Group, seen: GroupObservation, now: float) -> bool:
+def _is_overdue(group: Group, observation: GroupObservation, now: float) -> bool:
     """Return whether to give up on the final checkpoint.
 
     A write ends by itself if it stalls, so only a request to end the group cuts it short.
     """
     is_cut_short = group.end is not None and now - group.end.at > FINAL_SAVE_S
-    is_writing = any(isinstance(task, SaveCheckpoint) for task in seen.tasks)
+    is_writing = any(isinstance(task, SaveCheckpoint) for task in observation.tasks)
     return now - group.since > FINAL_SAVE_S and (is_cut_short or not is_writing)
 
 
-def _find_absent_nodes(group: Group, seen: GroupObservation, now: float) -> dict[int, str]:
-    """Return the nodes for which we no longer wait, with the reason."""
+def _find_absent_nodes(group: Group, observation: GroupObservation, now: float) -> dict[int, str]:
+    """Return the nodes for which the final checkpoint no longer waits, each with the reason."""
+    # The replacement node has not got the state yet, so only the copy holder can save it.
     if group.depends_on_holder and group.membership.is_untried:
         return dict.fromkeys(group.spec.active_indexes, GONE)
-    has_waited = group.result.reason in AFTER_WAITING
-    is_late = has_waited or now - group.since > AGENT_RETURN_S
+    has_waited_before = group.result.reason in AFTER_WAITING
+    is_late = has_waited_before or now - group.since > AGENT_RETURN_S
     absent = {}
-    for agent in seen.agents:
+    for agent in observation.agents:
         status = agent.status
-        if is_late and status and (status.stuck or (has_waited and not status.stopped)):
+        if is_late and status and (status.stuck or (has_waited_before and not status.stopped)):
             absent[agent.index] = STUCK
-    for agent in list_lost_agents(seen, now):
+    for agent in list_lost_agents(observation, now):
         if is_late or agent.node_lost:
             absent[agent.index] = GONE
     return absent
 
 
-def nodes_without_storage(group: Group, seen: GroupObservation) -> list[int]:
-    """Return the nodes whose probes fail, if the others can save the newest state without them."""
+def nodes_without_storage(group: Group, observation: GroupObservation) -> list[int]:
+    """Return the nodes that cannot use the storage, if the others can save the newest state alone.
+
+    Otherwise the list is empty.
+    """
     failing = {
-        a.index
-        for a in seen.agents
-        if a.status and (a.status.storage.read_problem or a.status.storage.write_problem)
+        each.index
+        for each in observation.agents
+        if each.status and (each.status.storage.read_problem or each.status.storage.write_problem)
     }
-    if not 0 < len(failing) < len(seen.agents):
+    if not 0 < len(failing) < len(observation.agents):
         return []
-    newest = find_state_in_memory(group, seen)
-    others = tuple(agent for agent in seen.agents if agent.index not in failing)
-    of_others = find_state_in_memory(group, replace(seen, agents=others))
-    if newest is None or of_others is None or of_others.step != newest.step:
+    newest = find_state_in_memory(group, observation)
+    others = tuple(agent for agent in observation.agents if agent.index not in failing)
+    newest_of_others = find_state_in_memory(group, replace(observation, agents=others))
+    if newest is None or newest_of_others is None or newest_of_others.step != newest.step:
         return []
     return sorted(failing)
 
 
-def _prepare(group: Group, seen: GroupObservation) -> tuple[CoordinatorAction, ...] | None:
-    """Return what must happen before the nodes' reports of their memory count. None: nothing."""
-    for agent in seen.agents:
+def _plan_preparation(
+    group: Group, observation: GroupObservation
+) -> tuple[CoordinatorAction, ...] | None:
+    """Return what must happen before we can trust what the nodes report about their memory.
+
+    All ranks must have stopped for good, earlier tasks must have ended, and the nodes must have
+    sorted their snapshots. Returns actions (empty: wait), or None once all that is done.
+    """
+    for agent in observation.agents:
         status = agent.status
         has_stopped = status and status.stopped and status.fenced >= group.generation.number
         if agent.missing_since is not None or not has_stopped:
             return (StopRanks(group.generation.number),)
-    if has_running_task(seen):
+    if has_running_task(observation):
         return ()
-    for agent in list_checkpoint_writers(group, seen):
+    for agent in list_checkpoint_writers(group, observation):
         if agent.status is None or agent.missing_since is not None:
             return ()
-    for agent in list_state_holders(group, seen):
+    for agent in list_state_holders(group, observation):
+        # A node sorts its snapshots into slots and copies when it learns the active nodes.
         if agent.status and agent.status.lineup not in (None, group.spec.active_nodes_hash):
             return (ChangeActiveNodes(group.spec.active_indexes),)
-    return drop_stale_snapshots(group, seen) or None
+    return drop_stale_snapshots(group, observation) or None
 
 
-def _write_kept(
-    group: Group, seen: GroupObservation, newest: RestoreOrder | None
+def _plan_kept_step_save(
+    group: Group, observation: GroupObservation, newest: RestoreOrder | None
 ) -> FinalSaveResult:
-    """Save the state from before a resume that differed, if the ranks ended before it was saved."""
+    """Return the task that saves the state from before a resume that differed.
+
+    That is needed if the ranks ended before it was saved. Returns None if there is no such step, if
+    the final checkpoint covers it, or if not all ranks still have it.
+    """
     step = group.step_to_keep
     if step is None or (newest and step >= newest.step) or has_tried_saving(group, step):
         return None
-    # A rollback that abandons this step also forgets it.
-    is_held = is_in_all_slots(group.with_protection(rollbacks=()), seen, step)
+    # Look past the rollbacks. One that really abandons this step also clears ``step_to_keep``.
+    is_held = is_in_all_slots(group.with_protection(rollbacks=()), observation, step)
     return (SaveCheckpoint(group.generation.number, step),) if is_held else None
 
 
-def _write(
-    group: Group, seen: GroupObservation, newest: RestoreOrder, absent: dict[int, str]
+def _plan_final_save(
+    group: Group, observation: GroupObservation, newest: RestoreOrder, absent: dict[int, str]
 ) -> FinalSaveResult:
+    """Return the task that writes ``newest`` as the final checkpoint, or why that is impossible."""
     step = newest.step
-    if newest.world_size is not None:
+    if newest.world_size is not None:  # the state is from before a resize
         return (
             f"the ranks ended without a common snapshot, and the parts of step {step} are not on "
             "the nodes of these ranks"
@@ -196,37 +245,44 @@ def _write(
     if group.checkpointing.last_problem is not None:
         return group.checkpointing.last_problem
     generation = group.generation.number
+    # If the step has a checkpoint already, that is unusable, and it cannot be overwritten.
     for checkpoint in group.stored.checkpoints:
         if (checkpoint.generation, checkpoint.step) == (generation, step):
             return f"step {step}: the checkpoint at {checkpoint.url} is damaged"
-    repairs = plan_repairs(group, seen, step)
+    repairs = plan_repairs(group, observation, step)
     return (SaveCheckpoint(generation, step, last=True, absent=frozenset(absent), repairs=repairs),)
 
 
-def _conclude(group: Group, newest: RestoreOrder | None, absent: dict[int, str]) -> FinalSaveResult:
-    """Handle a group whose memory has nothing newer than storage."""
-    if newest is None and (group.progress.best_step or 0) > (group.checkpoint_step or 0):
+def _conclude_without_write(
+    group: Group, newest: RestoreOrder | None, absent: dict[int, str]
+) -> FinalSaveResult:
+    """Finish for a group whose memory has nothing newer than storage.
+
+    Returns why steps stay unsaved, the task that reads the newest checkpoint back, or None.
+    """
+    has_unsaved_steps = (group.progress.best_step or 0) > (group.checkpoint_step or 0)
+    if newest is None and has_unsaved_steps:
         if absent:
             return absent[min(absent)]
         if group.membership.is_untried:
             return "the job was changing its nodes, and the new ones did not have the state yet"
-    check = None if absent else plan_read_back(group)  # it would wait for the absent nodes
-    return _shortfall(group, absent) if check is None else (check,)
+    read_back = None if absent else plan_read_back(group)  # it would wait for the absent nodes
+    return _explain_unsaved_steps(group, absent) if read_back is None else (read_back,)
 
 
-def _shortfall(group: Group, absent: dict[int, str]) -> str | None:
-    """Return why storage lacks the newest step.
+def _explain_unsaved_steps(group: Group, absent: dict[int, str]) -> str | None:
+    """Return why storage lacks the newest step, or None if there is nothing to report.
 
-    A lost node counts only if the job has finished: any other can repeat its steps.
+    A lost node counts only if the job has finished, because any other job can repeat its steps.
     """
-    unusable = group.checkpointing.last_unusable
-    stored = group.checkpoint_step
-    instead = "" if stored is None else f", so the newest checkpoint has step {stored}"
+    unusable_steps = group.checkpointing.last_unusable
+    stored_step = group.checkpoint_step
+    instead = "" if stored_step is None else f", so the newest checkpoint has step {stored_step}"
     if group.replicas.bars(group.progress.best_step or 0):
         return f"it would mix replicas that differ{instead}"
-    if unusable:
-        return f"a snapshot of step {unusable[0]} was damaged{instead}"
-    lacks_steps = (group.progress.best_step or 0) > (stored or 0)
+    if unusable_steps:
+        return f"a snapshot of step {unusable_steps[0]} was damaged{instead}"
+    lacks_steps = (group.progress.best_step or 0) > (stored_step or 0)
     if absent and lacks_steps and group.stage is CoordinatorState.FINISHING:
         return absent[min(absent)] + instead
     return None

@@ -40,6 +40,6 @@ def auto_interval(write_seconds: Sequence[float], run_s: float, failures: int) -
     """
     if not write_seconds:
         return FIRST_S
-    cost = median(write_seconds[-WRITES:])
-    best = math.sqrt(2.0 * cost * mean_time_between_failures(run_s, failures))
-    return max(LEAST_S, 2.0 * cost, min(best, MOST_S))
+    write_s = median(write_seconds[-WRITES:])
+    optimum_s = math.sqrt(2.0 * write_s * mean_time_between_failures(run_s, failures))
+    return max(LEAST_S, 2.0 * write_s, min(optimum_s, MOST_S))

@@ -9,6 +9,7 @@ distances, and the last good ones before alarms.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from itertools import dropwhile
 
 from workers.contract.agent_messages import CatalogEntry, RestoreRejection
 from workers.policy.model.group import Group
@@ -19,7 +20,10 @@ FULL_S = 6 * 3600.0  # for this long after the last time
 
 
 def count_older(group: Group, now: float) -> int:
-    """Return how many older checkpoints storage can afford."""
+    """Return how many older checkpoints to keep beside ``keep_last``.
+
+    The more often storage was full recently, the fewer.
+    """
     recently_full = [at for at in group.checkpointing.full_at if now - at < FULL_S]
     return OLDER[len(recently_full)]
 
@@ -31,77 +35,93 @@ def plan_pruning(
     kept_steps: Collection[int] = (),
     older: int = OLDER[0],
 ) -> tuple[str, ...]:
-    """Return the URLs to remove after ``newest`` was verified.
+    """Return the URLs to remove, now that the checkpoint at the URL ``newest`` is verified.
 
-    ``found``: all in storage, newest first.
+    ``found``: all checkpoints in storage, newest first. ``kept_steps``: the steps from before
+    resumes that differed. ``older``: how many to keep beside the ``keep_last`` newest.
     """
-    abandoned = [c.url for c in found if group.has_abandoned(c)]
+    abandoned = [entry.url for entry in found if group.has_abandoned(entry)]
     if newest in abandoned:
         return ()
-    found = [c for c in found if not group.has_abandoned(c)]
+    entries = [entry for entry in found if not group.has_abandoned(entry)]
     damaged = group.stored.damaged | {
-        c.url for c in found if c.problem is not None and c.problem.why is RestoreRejection.DAMAGED
+        entry.url
+        for entry in entries
+        if entry.problem is not None and entry.problem.why is RestoreRejection.DAMAGED
     }
     # Once the ranks train, they no longer need the restored checkpoint.
-    restoring = None if group.generation.training or group.restore is None else group.restore.url
-    valid = [c for c in found if c.manifest and c.url not in damaged]
+    is_restoring = not group.generation.training
+    restored_url = group.restore.url if group.restore is not None and is_restoring else None
+    valid = [entry for entry in entries if entry.manifest and entry.url not in damaged]
     ways_back = _find_ways_back(group, valid, older)
-    in_use = {restoring, *ways_back, *_find_kept(found, {*kept_steps, group.stored.kept_step})}
-    removed = select_removable(
-        [c.url for c in found if c.manifest],
+    kept_urls = _find_urls_of_kept_steps(entries, {*kept_steps, group.stored.kept_step})
+    in_use = {restored_url, *ways_back, *kept_urls}
+    removable = select_removable(
+        [entry.url for entry in entries if entry.manifest],
         group.spec.checkpoint.keep_last,
         verified={newest},
         in_use=in_use,
         damaged=damaged,
     )
     # Older folders without a manifest are left from an interrupted write or removal.
-    newest_index = next((index for index, c in enumerate(found) if c.url == newest), len(found))
-    leftovers = [c.url for c in found[newest_index:] if not c.manifest and c.url not in in_use]
-    return (*abandoned, *removed, *leftovers)
+    from_newest_on = dropwhile(lambda entry: entry.url != newest, entries)
+    leftovers = [
+        entry.url for entry in from_newest_on if not entry.manifest and entry.url not in in_use
+    ]
+    return (*abandoned, *removable, *leftovers)
 
 
 def _find_ways_back(group: Group, valid: Sequence[CatalogEntry], older: int) -> set[str]:
-    """Return the URLs that a rollback or the user may need.
+    """Return the URLs of the checkpoints to which a rollback or the user may want to go back.
 
-    If all are ruined, they hold NaN on purpose.
+    ``valid``: the undamaged checkpoints, newest first. ``older``: how many to keep beside the
+    ``keep_last`` newest.
     """
-    good = [c for c in valid if not c.ruined] or valid
-    last = max(KEEP_AT_LEAST, group.spec.checkpoint.keep_last)
-    kept = thin_checkpoints(good, last, older)
-    kept += [c for c in good if c.finite and c.problem is None][:1]
+    # A ruined checkpoint is full of NaN. If all are, they hold it on purpose.
+    good = [entry for entry in valid if not entry.ruined] or valid
+    keep_last = max(KEEP_AT_LEAST, group.spec.checkpoint.keep_last)
+    kept = thin_checkpoints(good, keep_last, older)
+    # Add the newest usable one with finite metrics, and the newest from before each alarm.
+    kept += [entry for entry in good if entry.finite and entry.problem is None][:1]
     for step in group.protection.good_steps:
-        kept += [c for c in good if c.step <= step][:1]
-        # Its NaN may have nothing to do with the alarm.
-        kept += [c for c in valid if c.step <= step][:1]
-    return {c.url for c in kept}
+        kept += [entry for entry in good if entry.step <= step][:1]
+        # Keep a ruined one too, because its NaN may have nothing to do with the alarm.
+        kept += [entry for entry in valid if entry.step <= step][:1]
+    return {entry.url for entry in kept}
 
 
 def thin_checkpoints(
     newest_first: Sequence[CatalogEntry], last: int, older: int
 ) -> list[CatalogEntry]:
-    """Return the ``last`` newest checkpoints and ``older`` more.
+    """Return the ``last`` newest checkpoints and ``older`` more, spread over the job's history.
 
-    Their distances from the newest grow by similar factors. It drops the one whose neighbors are
-    closest, so each has time to grow old. Step 0 counts as the oldest neighbor.
+    The distances of the older ones from the newest should grow by similar factors. So it keeps
+    dropping the one whose two neighbors are closest by that measure. Step 0 counts as the oldest
+    neighbor.
     """
     kept = list(newest_first)
     while len(kept) > last + older:
         steps = [checkpoint.step for checkpoint in kept] + [0]
         distances = [max(1, steps[0] - step) for step in steps]
-        gaps = {
+        ratio_if_dropped = {
             index: distances[index + 1] / distances[index - 1] for index in range(last, len(kept))
         }
-        del kept[min(gaps, key=gaps.__getitem__)]
+        del kept[min(ratio_if_dropped, key=ratio_if_dropped.__getitem__)]
     return kept
 
 
-def _find_kept(newest_first: Sequence[CatalogEntry], steps: Collection[int | None]) -> list[str]:
+def _find_urls_of_kept_steps(
+    newest_first: Sequence[CatalogEntry], steps: Collection[int | None]
+) -> list[str]:
     """Return the URLs of the newest and the oldest checkpoint among ``steps``.
 
     Of several checkpoints of one step, the oldest has the state from before the restart.
     """
-    by_step = {c.step: c.url for c in newest_first if c.step in steps and c.manifest}
-    urls = list(by_step.values())
+    # Of equal steps, the later entry in the list wins, which is the older checkpoint.
+    url_by_step = {
+        entry.step: entry.url for entry in newest_first if entry.step in steps and entry.manifest
+    }
+    urls = list(url_by_step.values())
     return urls[:1] + urls[-1:]
 
 
@@ -112,9 +132,11 @@ def select_removable(
     in_use: Collection[str | None],
     damaged: Collection[str] = (),
 ) -> list[str]:
-    """Return the URLs to remove, oldest first.
+    """Return the URLs that are older than all checkpoints that must stay, oldest first.
 
-    ``verified``: read back without errors; ``damaged``: do not count towards ``keep_last``.
+    The ``keep_last`` newest must stay, and all down to the newest of those ``verified`` by reading
+    them back. ``damaged`` ones do not count toward ``keep_last``. Those ``in_use`` are never
+    returned.
     """
     valid = [url for url in newest_first if url not in damaged]
     verified_index = next((i for i, url in enumerate(valid) if url in verified), None)
@@ -123,5 +145,5 @@ def select_removable(
     kept = valid[: max(KEEP_AT_LEAST, keep_last, verified_index + 1)]
     if len(kept) == len(valid):
         return []
-    oldest_kept = newest_first.index(kept[-1])
-    return [url for url in reversed(newest_first[oldest_kept + 1 :]) if url not in in_use]
+    oldest_kept_index = newest_first.index(kept[-1])
+    return [url for url in reversed(newest_first[oldest_kept_index + 1 :]) if url not in in_use]

@@ -15,6 +15,9 @@ from workers.policy.model.observation import AgentObservation
 # Request a step this many heartbeats ahead: one for the age of the reports, one for the request to
 # reach every rank.
 LEAD_HEARTBEATS = 2
+MIN_LEAD_STEPS = 2
+SHORTEST_STEP_S = 1e-3
+GUESSED_STEP_S = 1.0  # for a rank that has not measured its steps yet
 RETRY_S = 10.0
 RETRY_MAX_S = 600.0
 STORAGE_PAUSE_S = 1.0
@@ -24,30 +27,36 @@ STORAGE_PAUSE_MAX_S = 60.0
 def find_common_pin(
     statuses: Sequence[AgentStatus], world_size: int
 ) -> tuple[int | None, set[int]]:
-    """Return (the step that every rank has pinned, steps that only some ranks can pin any more)."""
-    pins = {rank: step for status in statuses for rank, step in status.pinned.items()}
-    if not pins:
+    """Return the step that every rank has pinned, or None, and the stale pinned steps.
+
+    A step is stale if it can no longer become a checkpoint, because some rank has moved on.
+    """
+    step_by_rank = {rank: step for status in statuses for rank, step in status.pinned.items()}
+    if not step_by_rank:
         return None, set()
-    newest = max(pins.values())
-    ready = len(pins) == world_size and set(pins.values()) == {newest}
-    passed = {
-        rank.rank
+    newest_step = max(step_by_rank.values())
+    is_common = len(step_by_rank) == world_size and set(step_by_rank.values()) == {newest_step}
+    # A pin may be one step late.
+    has_rank_passed = any(
+        rank.rank not in step_by_rank and (rank.step or 0) > newest_step + 1
         for status in statuses
         for rank in status.ranks
-        if rank.rank not in pins and (rank.step or 0) > newest + 1
-    }
-    stale = {step for step in pins.values() if step < newest}
-    if passed and not ready:
-        stale.add(newest)
-    return (newest if ready else None), stale
+    )
+    stale_steps = {step for step in step_by_rank.values() if step < newest_step}
+    if has_rank_passed and not is_common:
+        stale_steps.add(newest_step)
+    return (newest_step if is_common else None), stale_steps
 
 
 def sum_save_progress(agents: Iterable[AgentObservation]) -> SaveProgress | None:
     """Return the progress of the current checkpoint, summed over the nodes that respond."""
     parts = [
-        a.status.saving
-        for a in agents
-        if a.status and a.status.saving and a.missing_since is None and not a.node_lost
+        agent.status.saving
+        for agent in agents
+        if agent.status
+        and agent.status.saving
+        and agent.missing_since is None
+        and not agent.node_lost
     ]
     if not parts:
         return None
@@ -66,78 +75,88 @@ def choose_checkpoint_step(
     now: float,
     missed: bool = False,
 ) -> int | None:
-    """Return the step to request if a checkpoint is due by time, or was ``missed``.
+    """Return the step to request if a checkpoint is due by time or was ``missed``, else None.
 
-    ``asked``: (generation, step) of the last request.
+    ``asked``: (generation, step) of the last request. No new one is made until all ranks are past
+    that step.
     """
     is_due_now = missed and not _pins_soon(group, ranks)
     interval_s = -math.inf if is_due_now else checkpoint_interval_s(group, now)
-    steps = [r.step for r in ranks if r.step]
+    steps = [rank.step for rank in ranks if rank.step]
     if interval_s is None or not steps or len(steps) < group.spec.world_size:
         return None
-    begun = group.started_at or max(r.first_step_at or now for r in ranks)
-    last = group.stored.checkpoints[-1].committed_at if group.stored.checkpoints else begun
+    started_at = group.started_at or max(rank.first_step_at or now for rank in ranks)
+    checkpoints = group.stored.checkpoints
+    last_saved_at = checkpoints[-1].committed_at if checkpoints else started_at
     asked_generation, asked_step = asked
     is_pending = asked_generation == group.generation.number and min(steps) <= asked_step
-    if now - last < interval_s or is_pending:
+    if now - last_saved_at < interval_s or is_pending:
         return None
     return choose_future_step(ranks)
 
 
 def _pins_soon(group: Group, ranks: Sequence[RankReport]) -> bool:
     """Return whether ``every_steps`` brings a checkpoint before a request could."""
-    every = group.spec.checkpoint.every_steps
-    if not isinstance(every, int):
+    every_steps = group.spec.checkpoint.every_steps
+    if not isinstance(every_steps, int):
         return False
-    return choose_future_step(ranks) // every > min(rank.step or 0 for rank in ranks) // every
+    slowest_step = min(rank.step or 0 for rank in ranks)
+    next_periodic_step = (slowest_step // every_steps + 1) * every_steps
+    return next_periodic_step <= choose_future_step(ranks)
 
 
 def choose_future_step(ranks: Sequence[RankReport]) -> int:
     """Return a step that no rank finishes before a request reaches it."""
-    seconds = max(1e-3, max(r.step_seconds or 1.0 for r in ranks))
-    lead_s = LEAD_HEARTBEATS * heartbeat_s(len({r.node_index for r in ranks}))
-    return max(r.step or 0 for r in ranks) + max(2, math.ceil(lead_s / seconds))
+    step_s = max(SHORTEST_STEP_S, max(rank.step_seconds or GUESSED_STEP_S for rank in ranks))
+    node_count = len({rank.node_index for rank in ranks})
+    lead_s = LEAD_HEARTBEATS * heartbeat_s(node_count)
+    lead_steps = max(MIN_LEAD_STEPS, math.ceil(lead_s / step_s))
+    return max(rank.step or 0 for rank in ranks) + lead_steps
 
 
 def checkpoint_backoff_s(failures: int) -> float:
     """Return the seconds to wait for the next checkpoint after this many failures in a row."""
-    return min(RETRY_S * 2.0 ** (min(failures, 10) - 1), RETRY_MAX_S) if failures else 0.0
+    if not failures:
+        return 0.0
+    doublings = min(failures, 10) - 1  # limited, so that the power cannot overflow
+    return min(RETRY_S * 2.0**doublings, RETRY_MAX_S)
 
 
 def storage_backoff_s(waited_s: float) -> float:
-    """Return the seconds until a job that waits for its storage tries again."""
+    """Return the seconds until a job that has waited ``waited_s`` for its storage tries again."""
     return min(max(STORAGE_PAUSE_S, waited_s / 4), STORAGE_PAUSE_MAX_S)
 
 
 def has_restart_cost_checkpoint(group: Group) -> bool:
-    """Return whether the last periodic checkpoint before the restored step is missing.
+    """Return whether a restart from memory has skipped a periodic checkpoint.
 
-    False once another was requested since the restart.
+    That is the last one that was due up to the restored step. Returns False once another checkpoint
+    was requested since the restart.
     """
     restore = group.restore
-    every = group.spec.checkpoint.every_steps
-    if restore is None or restore.url is not None or not isinstance(every, int):
+    every_steps = group.spec.checkpoint.every_steps
+    if restore is None or restore.url is not None or not isinstance(every_steps, int):
         return False
-    due = restore.reached_step // every * every
-    return (
-        due > (group.checkpoint_step or group.spec.committed_step)
-        and group.checkpointing.asked[0] < group.generation.number
-    )
+    due_step = restore.reached_step // every_steps * every_steps
+    stored_step = group.checkpoint_step or group.spec.committed_step
+    asked_generation, _ = group.checkpointing.asked
+    return due_step > stored_step and asked_generation < group.generation.number
 
 
 def checkpoint_interval_s(group: Group, now: float) -> float | None:
     """Return the seconds from a checkpoint to the next request. None if only steps count."""
     policy = group.spec.checkpoint
-    fixed = None if policy.every_seconds == "auto" else policy.every_seconds
+    fixed_s = None if policy.every_seconds == "auto" else policy.every_seconds
     if "auto" not in (policy.every_steps, policy.every_seconds):
-        return fixed
+        return fixed_s
     failures = [
         failure
         for failure in group.history.failures
         if failure.at > now - group.spec.restart.window_s and not failure.is_drill
     ]
     started_at = group.started_at if group.started_at is not None else now
-    begun = min([failure.at for failure in failures] + [started_at])
+    # Failures of earlier attempts count too, so the observed time must reach back to them.
+    observed_since = min([failure.at for failure in failures] + [started_at])
     write_seconds = [checkpoint.write_seconds for checkpoint in group.stored.checkpoints]
-    auto = auto_interval(write_seconds, now - begun, len(failures))
-    return auto if fixed is None else min(auto, fixed)
+    auto_s = auto_interval(write_seconds, now - observed_since, len(failures))
+    return auto_s if fixed_s is None else min(auto_s, fixed_s)

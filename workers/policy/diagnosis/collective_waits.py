@@ -33,46 +33,59 @@ def are_collectives_stuck(stacks: Collection[RankStacks]) -> bool:
     If every rank has one, that proves a hang. In a healthy job, all members have entered the oldest
     one, and it is on time.
     """
+    # By process group: the number of the last collective that all its members have entered.
     entered_by_all: dict[str, int] = {}
     for rank in stacks:
         for group, number in rank.entered.items():
             entered_by_all[group] = min(number, entered_by_all.get(group, number))
     pending = {rank.pending for rank in stacks if rank.pending is not None}
     operations = {(call.group, call.number, call.name) for call in pending}
-    operation_counts = Counter((group, number) for group, number, _ in operations)
-    return all(
-        call.overdue
-        or call.number > entered_by_all.get(call.group, call.number)
-        or operation_counts[call.group, call.number] > 1
-        for call in pending
-    )
+    name_counts = Counter((group, number) for group, number, _ in operations)
+    for call in pending:
+        lacks_member = call.number > entered_by_all.get(call.group, call.number)
+        # Ranks have called different operations under the same number.
+        is_mismatched = name_counts[call.group, call.number] > 1
+        if not (call.overdue or lacks_member or is_mismatched):
+            return False
+    return True
 
 
 def blame_by_collectives(stacks: Collection[RankStacks]) -> tuple[int | None, str] | None:
-    """Return (the rank that holds up the others, why). None if no rank has a pending collective."""
+    """Return the rank that holds up the others, or None for the rank if none stands out, and why.
+
+    Returns None altogether if no rank has a pending collective.
+    """
     pending = {rank.rank: rank.pending for rank in stacks if rank.pending is not None}
     if not pending:
         return None
     oldest_first = sorted(pending.values(), key=lambda call: call.number)
-    newest = {call.group: call for call in oldest_first}
+    newest_by_group = {call.group: call for call in oldest_first}
     idle_ranks = [rank for rank in stacks if rank.pending is None]
     for idle in idle_ranks:
         missed = [
-            newest[group]
+            newest_by_group[group]
             for group, number in idle.entered.items()
-            if group in newest and number < newest[group].number
+            if group in newest_by_group and number < newest_by_group[group].number
         ]
         if missed:
             return idle.rank, f"it has not entered {missed[0]}, in which others wait"
-    counts = Counter(map(str, pending.values()))
-    listed = ", ".join(f"{count} in {name}" for name, count in counts.most_common(4))
-    if len(counts) == 2 and min(counts.values()) == 1 and max(counts.values()) > 1:
-        outlier = next(rank for rank, call in pending.items() if counts[str(call)] == 1)
+    rank_counts = Counter(map(str, pending.values()))
+    listed = ", ".join(f"{count} in {name}" for name, count in rank_counts.most_common(4))
+    # One rank is alone in its collective, while all others share one.
+    if len(rank_counts) == 2 and min(rank_counts.values()) == 1 and max(rank_counts.values()) > 1:
+        outlier = next(rank for rank, call in pending.items() if rank_counts[str(call)] == 1)
         return outlier, f"it waits in a different collective than the others: {listed}"
     started = {str(call) for call in pending.values() if call.started}
-    late = [rank for rank, call in pending.items() if not call.started and str(call) in started]
-    if len(late) == 1:
-        return late[0], f"its GPU has not reached {pending[late[0]]}, in which others wait"
-    if len(counts) > 1:
+    late_ranks = [
+        rank for rank, call in pending.items() if not call.started and str(call) in started
+    ]
+    if len(late_ranks) == 1:
+        return late_ranks[
+            0
+        ], f"its GPU has not reached {pending[late_ranks[0]]}, in which others wait"
+    if len(rank_counts) > 1:
         return None, f"the ranks wait in different collectives: {listed}"
-    return None, f"{next(iter(counts))} does not finish, so a GPU or the network may have failed"
+    return (
+        None,
+        f"{next(iter(rank_counts))} does not finish, so a GPU or the network may have failed",
+    )

@@ -1,7 +1,10 @@
 """PURE: rules for steps that were counted from outside, in a script that never calls KeepStep.
 
-They give speed, lost steps and recovery times. They say nothing about saved state, so they never
-become a group's ``best_step``.
+Such a "counted" step is an update of the script's optimizer. A rank's ``loaded_step`` is that
+optimizer's own count before its first update, which shows the checkpoint that the script loaded.
+
+Counted steps give speed, lost steps and recovery times. They say nothing about saved state, so they
+never become a group's ``best_step``.
 """
 
 from __future__ import annotations
@@ -15,42 +18,47 @@ from workers.policy.model.group import Group
 
 
 def remember_counted(group: Group, ranks: Sequence[RankReport]) -> Group:
-    """Keep the highest counted step.
+    """Keep the highest counted step in the group's progress.
 
-    The first needs all ranks. Later ones do not, because a lost node reports nothing.
+    The first count needs all ranks. Later ones do not, because a lost node reports nothing.
     """
-    counted = [r for r in ranks if r.counted]
+    counted = [rank for rank in ranks if rank.counted]
     needed_ranks = 1 if group.progress.counted_step else group.spec.world_size
     if len(counted) < needed_ranks:
         return group
-    if any(r.loaded_step is None for r in counted) and not group.protection.starts.counts_from_zero:
-        return group.with_progress(counted_step=0)
-    # A new optimizer begins a new count.
-    earlier = group.progress.counted_step if loaded_step(counted) else None
-    return group.with_progress(counted_step=max(earlier or 0, *(r.step or 0 for r in counted)))
+    lacks_own_count = any(rank.loaded_step is None for rank in counted)
+    if lacks_own_count and not group.protection.starts.counts_from_zero:
+        return group.with_progress(counted_step=0)  # it counts, but the job's step is unknown
+    # An optimizer that has loaded no state begins a new count.
+    earlier_step = group.progress.counted_step if loaded_step(counted) else None
+    highest_step = max(earlier_step or 0, *(rank.step or 0 for rank in counted))
+    return group.with_progress(counted_step=highest_step)
 
 
 def follow_reporting(group: Group, ranks: Sequence[RankReport]) -> Group:
-    """Decide whether the script reports its steps.
+    """Update whether the script counts as one that reports its steps.
 
-    A trainer may call keepstep.start() and then step down, at every start.
+    Calling keepstep.start() is not proof. A trainer may call it at every start and then step down,
+    which means that it trains as it would without KeepStep.
     """
-    # A short stage may begin and end between two reports. Its steps are still there after the rank
-    # has stepped down.
+    # A short training may begin and end between two reports. Its steps are still in the report
+    # after the rank has stepped down.
     has_reported = any(
-        (r.step and not r.counted) or (r.reports_steps and r.restored is not None) for r in ranks
+        (rank.step and not rank.counted) or (rank.reports_steps and rank.restored is not None)
+        for rank in ranks
     )
     if not group.progress.reports_steps:
-        has_called_start = any(r.reports_steps for r in ranks)
+        has_called_start = any(rank.reports_steps for rank in ranks)
         if has_reported or (has_called_start and not group.protection.has_stepped_down):
             return _begin_reporting(group)
         return group
+    # A job stops reporting only if it has never had a step or a state.
     has_state = (
         has_reported
         or group.progress.best_step is not None
         or bool(group.restore and group.restore.step)
     )
-    if not has_state and all(r.has_stepped_down for r in ranks):
+    if not has_state and all(rank.has_stepped_down for rank in ranks):
         return group.with_progress(reports_steps=False)
     return group
 
@@ -61,6 +69,8 @@ def _begin_reporting(group: Group) -> Group:
     Its steps count from 1, whatever its optimizers did before.
     """
     account = group.time_account
+    # The time account has only counted updates so far, so let it book this generation's start
+    # again.
     if account.best_step and group.progress.best_step is None:
         account = replace(
             account,
@@ -72,11 +82,12 @@ def _begin_reporting(group: Group) -> Group:
 
 
 def loaded_step(ranks: Sequence[RankReport]) -> int | None:
-    """Return the step of the script's own checkpoint.
+    """Return the step of the checkpoint that the script has loaded itself, or None if unknown.
 
-    None for a new optimizer too, because the script may have loaded only weights.
+    A new optimizer gives None too, because the script may have loaded only weights.
     """
-    return min((r.loaded_step or 0 for r in ranks), default=0) or None
+    lowest_step = min((rank.loaded_step or 0 for rank in ranks), default=0)
+    return lowest_step or None
 
 
 def resumed_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
@@ -94,7 +105,11 @@ def resumed_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
 
 
 def job_step(rank: RankReport, counts_from_zero: bool = False) -> int | None:
-    """Return the rank's step, unless that only counts since a restart."""
-    if rank.counted and rank.generation and rank.loaded_step is None and not counts_from_zero:
+    """Return the rank's step, or None if that only counts the updates since a restart.
+
+    ``counts_from_zero``: this start is known to have begun at step 0.
+    """
+    counts_since_restart = rank.counted and rank.generation and rank.loaded_step is None
+    if counts_since_restart and not counts_from_zero:
         return None
     return rank.step

@@ -15,6 +15,7 @@ from workers.contract.messages import FailureClass, RankReport
 from workers.policy.model.causes import FailureCause
 
 EXCERPT_CHARS = 8192
+MESSAGE_CHARS = 400
 WAITED = (GpuFault.LOST_PEER, GpuFault.TIMEOUT)
 _BROKEN = (FailureClass.INFRASTRUCTURE, FailureCause.HARDWARE, "; the GPU may be broken")
 _UNKNOWN = (FailureClass.UNKNOWN, FailureCause.EXCEPTION, "")
@@ -39,9 +40,14 @@ _WATCHDOG = re.compile(r".*watchdog thread terminated with exception: |what\(\):
 
 
 def find_gpu_fault(rank: RankReport) -> GpuFaultMatch | None:
-    """Return the GPU error of a rank that failed, or None."""
+    """Return the GPU error of a rank that failed, or None.
+
+    It looks in the rank's exception, in those chained to it, and in what libraries have printed. Of
+    several faults, the one that comes first in ``GpuFault`` wins.
+    """
     if rank.drill is not None or rank.launcher_lost:
         return None
+    # Without an exception, a GPU error ends a process with an exit code or with SIGABRT.
     if rank.error is None and rank.signal not in (None, signal.SIGABRT):
         return None
     printed = find_fault(rank.last_words)
@@ -51,35 +57,36 @@ def find_gpu_fault(rank: RankReport) -> GpuFaultMatch | None:
     # The indented lines are source code.
     messages = [line for line in rank.error.traceback.splitlines() if not line.startswith(" ")]
     chained = find_fault("\n".join(messages))
-    # The script may have handled it.
+    # The script may have caught and handled an earlier error of these kinds.
     if chained is not None and chained.fault in (GpuFault.USER, GpuFault.MEMORY):
         chained = None
-    # It follows from the script's own error.
+    # After an ordinary exception, a printed GPU error is a consequence, unless the GPU is broken.
     if raised is None and printed is not None and MEANINGS[printed.fault] is not _BROKEN:
         printed = None
     matches = [match for match in (raised, chained, printed) if match]
     return min(matches, key=lambda match: match.fault, default=None)
 
 
-def describe_gpu_fault(rank: RankReport, found: GpuFaultMatch) -> str:
-    """Return what happened, in the library's words."""
+def describe_gpu_fault(rank: RankReport, match: GpuFaultMatch) -> str:
+    """Return a sentence about the rank's GPU error, in the words of the library."""
     error = rank.error
-    _, _, addition = MEANINGS[found.fault]
-    if error is None or found.line not in f"{error.type}: {error.message}":
-        message = _WATCHDOG.sub("", found.line)[:400]
+    _, _, addition = MEANINGS[match.fault]
+    if error is None or match.line not in f"{error.type}: {error.message}":
+        # The error was printed or chained, and is not the exception that ended the script.
+        message = _WATCHDOG.sub("", match.line)[:MESSAGE_CHARS]
         place = f" ({error.place})" if error else ""
         return f"rank {rank.rank} failed with {message}{place}{addition}"
-    message = found.line.removeprefix(f"{error.type}: ")[:400]
+    message = match.line.removeprefix(f"{error.type}: ")[:MESSAGE_CHARS]
     return f"rank {rank.rank} raised {error.type}: {message} ({error.place}){addition}"
 
 
-def extract_excerpt(rank: RankReport, found: GpuFaultMatch) -> str:
-    """Return the traceback or the last lines, without C++ frames.
+def extract_excerpt(rank: RankReport, match: GpuFaultMatch) -> str:
+    """Return the text for an incident: the traceback or the last log lines, without C++ frames.
 
-    Messages that are not among them follow at the end.
+    The GPU error and the rank's last words follow at the end, unless they are in it already.
     """
     output = rank.error.traceback if rank.error else rank.tail
     body = _CLUTTER.sub("", output).rstrip()[-(EXCERPT_CHARS // 2) :]
-    messages = dict.fromkeys((*rank.last_words.splitlines(), found.line))
+    messages = dict.fromkeys((*rank.last_words.splitlines(), match.line))
     missing = [line for line in messages if line not in body]
     return "\n".join((body, *missing)).strip()[-EXCERPT_CHARS:]

@@ -14,6 +14,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import NamedTuple
 
 from keepstep.common.formatting.units import format_duration
 from keepstep.frameworks.registry import FRAMEWORKS
@@ -27,10 +28,13 @@ from workers.policy.model.causes import FailureCause
 
 STOPPED = "T"  # in /proc
 # Parts of "function (file:line)". A rank whose innermost frame contains one waits for other ranks.
-PEERS = tuple(frame for row in FRAMEWORKS.values() for frame in row.waits)
-COLLECTIVES = (*PEERS, *(frame for row in FRAMEWORKS.values() for frame in row.may_wait))
-LOADER = ("(torch/utils/data/dataloader.py",)
-LOADER_IDLE = ("(multiprocessing/queues.py",)  # an idle worker
+PEER_WAIT_FRAMES = tuple(frame for row in FRAMEWORKS.values() for frame in row.waits)
+COLLECTIVE_FRAMES = (
+    *PEER_WAIT_FRAMES,
+    *(frame for row in FRAMEWORKS.values() for frame in row.may_wait),
+)
+LOADER_FRAMES = ("(torch/utils/data/dataloader.py",)
+IDLE_LOADER_FRAMES = ("(multiprocessing/queues.py",)  # an idle worker
 INNERMOST = 8  # frames that show what a process is doing
 # Worth naming in a message.
 NAMED = frozenset({KernelWait.LOCK, KernelWait.FILE, KernelWait.SIGNAL, KernelWait.PROCESS})
@@ -54,19 +58,25 @@ class GroupSilence:
 
     @property
     def over(self) -> bool:
+        """Whether the time without any sign of progress exceeds the limit."""
         return self.age - self.progress_s > self.limit
 
     @property
     def over_at(self) -> float:
+        """The Unix time at which the limit is reached, unless there is more progress."""
         return self.since + self.progress_s + self.limit
 
     @property
     def has_progressed(self) -> bool:
-        """Whether the progress is worth mentioning. Every step is followed by a batch."""
+        """Whether the progress after the last step is worth mentioning.
+
+        A little is normal, because every step is followed by a batch.
+        """
         return self.progress_s >= NOTABLE_PROGRESS_S
 
     @property
     def said(self) -> str:
+        """The silence in words, for a message."""
         missing = "step" if self.steps else "log output and no CPU time"
         text = f"no {missing} for {self.age:.1f} s"
         if self.has_progressed:
@@ -75,6 +85,7 @@ class GroupSilence:
 
     @property
     def setting(self) -> str:
+        """The limit and the setting behind it in words, for a message."""
         return f"the limit is {format_duration(self.limit)}, set by {self.name}"
 
 
@@ -90,61 +101,70 @@ class RankActivity(StrEnum):
 def classify_activity(
     rank: RankReport, stacks: RankStacks | None, on_gpus: bool, files: bool = True
 ) -> RankActivity:
-    """Return what a running rank is doing.
+    """Return what a running rank is doing. In doubt, it is BUSY, which proves no hang.
 
     ``files``: whether waiting for a file counts as stuck.
     """
-    # Cpulimit and similar tools stop processes briefly.
+    # Tools such as cpulimit stop a process only briefly, so it must not have worked meanwhile.
     if rank.os_state == STOPPED and not (stacks and stacks.own.works):
         return RankActivity.STOPPED
     if stacks is None:
         return RankActivity.BUSY
-    # A timer may end any other pause.
+    # A wait for a signal counts only if the drill has caused it. A timer may end any other.
     if rank.drill == "hang" and stacks.own.waits_for is KernelWait.SIGNAL:
         return RankActivity.STUCK
     if stacks.pending is not None:
         return RankActivity.IN_COLLECTIVE
     main = stacks.own
-    children = [c for c in stacks.children if c.os_state not in (None, "Z")]
-    loaders = None
-    if _has_frame(_inner_frames(main), LOADER):
-        loaders = [c for c in children if not _has_frame(c.frames[:INNERMOST], LOADER_IDLE)]
-    if loaders and any(c.os_state == STOPPED for c in loaders):
+    children = [child for child in stacks.children if child.os_state not in (None, "Z")]  # alive
+    awaited_workers = None  # the data loader's workers that have work, if the rank waits for it
+    if _has_frame(_list_library_frames(main), LOADER_FRAMES):
+        awaited_workers = [child for child in children if not _is_idle_worker(child)]
+    if awaited_workers and any(worker.os_state == STOPPED for worker in awaited_workers):
         return RankActivity.STOPPED
-    if any(p.works is not False for p in (main, *children)):
+    if any(process.works is not False for process in (main, *children)):  # None: unknown
         return RankActivity.BUSY
-    if _has_frame(main.frames[:1], PEERS):
+    if _has_frame(main.frames[:1], PEER_WAIT_FRAMES):
+        # On GPUs, the process may as well be waiting for its own computation.
         return RankActivity.BUSY if on_gpus else RankActivity.IN_COLLECTIVE
-    if loaders is not None:
-        return RankActivity.STUCK if _are_all_stuck(loaders, files) else RankActivity.BUSY
+    if awaited_workers is not None:
+        return RankActivity.STUCK if _are_all_stuck(awaited_workers, files) else RankActivity.BUSY
     if main.waits_for is KernelWait.PROCESS and not _are_all_stuck(children, files):
         return RankActivity.BUSY
     return RankActivity.STUCK if _is_stuck(main, files) else RankActivity.BUSY
 
 
-def _are_all_stuck(processes: Sequence[ProcessStack], files: bool) -> bool:
-    return bool(processes) and all(_is_stuck(process, files) for process in processes)
+def _is_idle_worker(process: ProcessStack) -> bool:
+    """Return whether a worker process of a data loader waits for work."""
+    return _has_frame(process.frames[:INNERMOST], IDLE_LOADER_FRAMES)
 
 
-def _is_stuck(process: ProcessStack, files: bool) -> bool:
-    """Return whether it waits for a Python lock, for a file, or for a process.
+def _are_all_stuck(processes: Sequence[ProcessStack], counts_file_waits: bool) -> bool:
+    return bool(processes) and all(_is_stuck(process, counts_file_waits) for process in processes)
 
-    A lock counts if none of its threads can release it. Locks in native code prove nothing, because
-    we cannot see its threads. The caller checks the awaited process too.
+
+def _is_stuck(process: ProcessStack, counts_file_waits: bool) -> bool:
+    """Return whether an idle process waits for a Python lock, for a file, or for another process.
+
+    It is not stuck while one of its other threads is busy, which may end the wait. A lock inside a
+    library proves nothing, because we cannot see native threads. The caller checks an awaited
+    process.
     """
     if process.helper is not None:
         return False
     if process.waits_for is KernelWait.LOCK:
-        is_in_stdlib = all(_package(frame) is None for frame in _inner_frames(process))
+        is_in_stdlib = all(_find_package(frame) is None for frame in _list_library_frames(process))
         return bool(process.frames) and is_in_stdlib
     if process.waits_for is KernelWait.FILE:
-        return files
+        return counts_file_waits
     return process.waits_for is KernelWait.PROCESS
 
 
-def _package(frame: str) -> str | None:
+def _find_package(frame: str) -> str | None:
     """Return the package or module of a frame; None for the standard library."""
-    name = frame.partition("(")[2].partition("/")[0].partition(".")[0]
+    _, _, path = frame.partition("(")  # a frame reads "function (torch/nn/module.py:12)"
+    first_component, _, _ = path.partition("/")
+    name, _, _ = first_component.partition(".")
     return None if name in sys.stdlib_module_names else name
 
 
@@ -159,11 +179,12 @@ def is_hang_proven(
     Always False once a rank has ended or made its last step. ``again``: a restart did not help
     or may cut a save short, so a rank that waits for a file gets more time.
     """
-    steps = spec.success.steps
+    final_step = spec.success.steps
     if len(ranks) < spec.world_size:
         return False
     for rank in ranks:
-        if rank.ended_at or rank.phase is RankPhase.DONE or (steps and (rank.step or 0) >= steps):
+        has_made_final_step = final_step and (rank.step or 0) >= final_step
+        if rank.ended_at or rank.phase is RankPhase.DONE or has_made_final_step:
             return False
     on_gpus = spec.resources.gpus_per_node > 0
     activities = [classify_activity(r, stacks.get(r.rank), on_gpus, files=not again) for r in ranks]
@@ -171,6 +192,7 @@ def is_hang_proven(
         return True
     if RankActivity.BUSY in activities:
         return False
+    # Each rank is now either stuck or in a collective.
     return RankActivity.STUCK in activities or are_collectives_stuck(stacks.values())
 
 
@@ -180,8 +202,12 @@ def judge_hang(
     silence: GroupSilence,
     certain: bool = False,
 ) -> FailureVerdict:
-    """Return the verdict on a hang. ``certain``: it is proven; ``stacks`` may lack ranks."""
-    blamed, why, kind, place = _blame(ranks, stacks)
+    """Return the verdict on a hang: which rank is to blame, why, and the evidence.
+
+    ``certain``: the stacks prove the hang; otherwise the time limit is over. ``stacks`` may lack
+    ranks.
+    """
+    blamed, why, kind, place = _choose_blamed_rank(ranks, stacks)
     rank = None
     signature = "hang"
     excerpt = ""
@@ -209,56 +235,67 @@ def judge_hang(
         excerpt=excerpt,
         drill=blamed.drill if blamed is not None else None,
         stacks=trim_stacks(stacks, rank),
-        advice=f"{_phases(ranks)}; {setting}",
+        advice=f"{_describe_phases(ranks)}; {setting}",
     )
 
 
 def describe_pause(
     ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks], silence: GroupSilence
 ) -> tuple[int | None, str, str]:
-    """Return (rank, place, message) for a pause in which a rank may still be working."""
-    busy = [
-        r
-        for r in ranks
-        if r.rank in stacks
-        and classify_activity(r, stacks[r.rank], on_gpus=False) is RankActivity.BUSY
-        and not is_in_collective(stacks[r.rank].own)
+    """Describe a long pause in which a rank may still be working.
+
+    Returns the rank that most likely causes it, its place in the code, and a message for the user.
+    """
+    busy_ranks = [
+        rank
+        for rank in ranks
+        if rank.rank in stacks
+        and classify_activity(rank, stacks[rank.rank], on_gpus=False) is RankActivity.BUSY
+        and not is_in_collective(stacks[rank.rank].own)
     ]
-    first = min(busy or ranks, key=lambda r: (r.step or 0, r.rank))
-    place = _place(stacks, first)
+    slowest = min(busy_ranks or ranks, key=lambda rank: (rank.step or 0, rank.rank))
+    place = _find_user_frame(stacks, slowest)
     if not place:
-        is_done = first.phase is RankPhase.DONE
-        place = "busy after its last step" if is_done else f"in phase {first.phase}"
-    where = _describe_place(place)
-    also = "; other ranks wait for it" if len(ranks) > 1 else ""
-    if len(busy) > 1:
-        also = f"; {len(busy) - 1} more rank{'s are' if len(busy) > 2 else ' is'} busy too"
-    counted = " without a sign of progress" if silence.has_progressed else ""
-    limit = (
-        f"KeepStep restarts the job only after {format_duration(silence.limit)}{counted}, "
-        f"set by {silence.name}"
+        is_done = slowest.phase is RankPhase.DONE
+        place = "busy after its last step" if is_done else f"in phase {slowest.phase}"
+    about_others = "; other ranks wait for it" if len(ranks) > 1 else ""
+    more_busy = len(busy_ranks) - 1
+    if more_busy > 0:
+        ranks_are = "ranks are" if more_busy > 1 else "rank is"
+        about_others = f"; {more_busy} more {ranks_are} busy too"
+    prefix = "the job is still starting: " if silence.name == "timeouts.start_s" else ""
+    message = (
+        f"{prefix}rank {slowest.rank} has been {_describe_place(place)} for {silence.age:.0f} s"
+        f"{about_others}. {_describe_limit(silence)}"
     )
+    return slowest.rank, place, message
+
+
+def _describe_limit(silence: GroupSilence) -> str:
+    """Return a sentence that tells the user when KeepStep would restart the silent job."""
     if math.isinf(silence.limit):
-        limit = (
+        return (
             "KeepStep restarts the job only with proof of a hang, "
             f"or if you set {silence.name} and the job is idle for that long"
         )
-    stage = "the job is still starting: " if silence.name == "timeouts.start_s" else ""
-    message = f"{stage}rank {first.rank} has been {where} for {silence.age:.0f} s{also}. {limit}"
-    return first.rank, place, message
+    condition = " without a sign of progress" if silence.has_progressed else ""
+    return (
+        f"KeepStep restarts the job only after {format_duration(silence.limit)}{condition}, "
+        f"set by {silence.name}"
+    )
 
 
 def _describe_place(place: str) -> str:
     """Turn "function (file:line)" into words that fit a sentence."""
-    function, _, line = place.partition(" (")
-    if not line:
+    function, _, location = place.partition(" (")
+    if not location:
         return place
     if function == "<module>":
-        return f"at {line.rstrip(')')}"
-    return f"in {function}() ({line}"
+        return f"at {location.rstrip(')')}"
+    return f"in {function}() ({location}"
 
 
-def _phases(ranks: Sequence[RankReport]) -> str:
+def _describe_phases(ranks: Sequence[RankReport]) -> str:
     """Describe the phase of each rank."""
     by_phase: dict[str, list[int]] = {}
     for rank in ranks:
@@ -275,7 +312,7 @@ def _phases(ranks: Sequence[RankReport]) -> str:
 
 
 def trim_stacks(stacks: Mapping[int, RankStacks], first: int | None) -> dict[int, str]:
-    """Return the stack texts that fit the size limits, the blamed rank's first."""
+    """Return by rank the stack texts that fit the size limits. The rank ``first`` has priority."""
     texts: dict[int, str] = {}
     free_chars = TEXT_OF_ALL
     for rank in sorted(stacks, key=lambda r: (r != first, r)):
@@ -288,11 +325,13 @@ def trim_stacks(stacks: Mapping[int, RankStacks], first: int | None) -> dict[int
 
 
 def is_in_collective(stack: ProcessStack) -> bool:
-    """Return whether it seems to wait for other ranks.
+    """Return whether a process seems to wait for other ranks, judging by its stack.
 
-    User code called by DDP, such as forward(), does not count.
+    User code that DDP has called, such as forward(), does not count.
     """
-    return stack.in_compiled_call or _has_frame(_inner_frames(stack)[:INNERMOST], COLLECTIVES)
+    return stack.in_compiled_call or _has_frame(
+        _list_library_frames(stack)[:INNERMOST], COLLECTIVE_FRAMES
+    )
 
 
 def _waits_for_peers(stacks: RankStacks) -> bool:
@@ -300,108 +339,118 @@ def _waits_for_peers(stacks: RankStacks) -> bool:
     return stacks.pending is not None or is_in_collective(stacks.own)
 
 
-def _inner_frames(stack: ProcessStack) -> Sequence[str]:
-    """Return the frames that the user's innermost line has called."""
+def _list_library_frames(stack: ProcessStack) -> Sequence[str]:
+    """Return the frames that the innermost line of the user's code has called, innermost first."""
     if stack.place in stack.frames:
         return stack.frames[: stack.frames.index(stack.place)]
     return stack.frames
 
 
-def _has_frame(frames: Sequence[str], parts: Sequence[str]) -> bool:
-    return any(part in frame for frame in frames for part in parts)
+def _has_frame(frames: Sequence[str], substrings: Sequence[str]) -> bool:
+    return any(substring in frame for frame in frames for substring in substrings)
 
 
-HangBlame = tuple[RankReport | None, str, FailureClass, str | None]  # rank, why, class, place
+class HangBlame(NamedTuple):
+    """Who is to blame for a hang. ``rank`` is None if no rank stands out."""
+
+    rank: RankReport | None
+    why: str
+    kind: FailureClass = FailureClass.UNKNOWN
+    place: str | None = None  # where the user's code hangs
 
 
-def _blame(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]) -> HangBlame:
-    unknown = FailureClass.UNKNOWN
-    stopped = [r for r in ranks if r.os_state == STOPPED]
+def _choose_blamed_rank(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]) -> HangBlame:
+    """Find the rank that holds up the others. The clearest evidence is tried first."""
+    stopped = [rank for rank in ranks if rank.os_state == STOPPED]
     if stopped:
-        return stopped[0], "its process is stopped (SIGSTOP)", FailureClass.INFRASTRUCTURE, None
-    living = [r for r in ranks if r.ended_at is None]
-    exited = [r for r in ranks if r.exit_code == 0]
-    if exited and all(r.rank in stacks and _waits_for_peers(stacks[r.rank]) for r in living):
+        why = "its process is stopped (SIGSTOP)"
+        return HangBlame(stopped[0], why, FailureClass.INFRASTRUCTURE)
+    running = [rank for rank in ranks if rank.ended_at is None]
+    exited = [rank for rank in ranks if rank.exit_code == 0]
+    if exited and all(r.rank in stacks and _waits_for_peers(stacks[r.rank]) for r in running):
         why = "it exited with code 0, and the others wait for it in a collective"
-        return exited[0], why, unknown, None
-    if len(living) == 1 and not any(s.pending for s in stacks.values()):
-        return _blame_outside_rank(living, stacks, alone=True)
-    restoring = [r for r in living if r.phase is RankPhase.RESTORE]
-    if restoring and len(restoring) < len(living):
+        return HangBlame(exited[0], why)
+    has_pending_collective = any(rank_stacks.pending for rank_stacks in stacks.values())
+    if len(running) == 1 and not has_pending_collective:
+        return _blame_outside_rank(running, stacks, alone=True)
+    restoring = [rank for rank in running if rank.phase is RankPhase.RESTORE]
+    if restoring and len(restoring) < len(running):
         why = "it has not restored its state yet, but others have"
-        return restoring[0], why, unknown, _place(stacks, restoring[0])
-    by_step = sorted(living, key=lambda r: (r.step or 0, r.rank))
-    with_frames = [r for r in by_step if r.rank in stacks and stacks[r.rank].own.frames]
-    outside = [r for r in with_frames if not _waits_for_peers(stacks[r.rank])]
-    if outside and len(outside) < len(with_frames):
-        return _blame_outside_rank(outside, stacks)
-    drilled = [r for r in living if r.drill == "hang"]
+        return HangBlame(restoring[0], why, place=_find_user_frame(stacks, restoring[0]))
+    by_step = sorted(running, key=lambda rank: (rank.step or 0, rank.rank))
+    with_frames = [rank for rank in by_step if rank.rank in stacks and stacks[rank.rank].own.frames]
+    outside_collective = [rank for rank in with_frames if not _waits_for_peers(stacks[rank.rank])]
+    if outside_collective and len(outside_collective) < len(with_frames):
+        return _blame_outside_rank(outside_collective, stacks)
+    drilled = [rank for rank in running if rank.drill == "hang"]
     if drilled:
         why = "a drill paused its main thread inside the collective"
-        return drilled[0], why, FailureClass.INFRASTRUCTURE, None
+        return HangBlame(drilled[0], why, FailureClass.INFRASTRUCTURE)
     by_collectives = blame_by_collectives([stacks[r.rank] for r in by_step if r.rank in stacks])
     if by_collectives:
-        number, why = by_collectives
-        blamed = next((r for r in living if r.rank == number), None)
-        place = _place(stacks, blamed) if blamed else None
-        return blamed, why, unknown, place
+        blamed_number, why = by_collectives
+        blamed = next((rank for rank in running if rank.rank == blamed_number), None)
+        return HangBlame(blamed, why, place=_find_user_frame(stacks, blamed) if blamed else None)
     if by_step and (by_step[0].step or 0) < (by_step[-1].step or 0):
-        return by_step[0], "it is the furthest behind", unknown, _place(stacks, by_step[0])
+        slowest = by_step[0]
+        why = "it is the furthest behind"
+        return HangBlame(slowest, why, place=_find_user_frame(stacks, slowest))
     return _blame_by_place(with_frames, stacks)
 
 
 def _blame_by_place(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]) -> HangBlame:
-    """Blame a rank that waits alone in its place, while others share one."""
-    unknown = FailureClass.UNKNOWN
-    places = [_place(stacks, rank) for rank in ranks]
-    counts = Counter(place for place in places if place is not None)
-    if len(counts) <= 1:
-        return None, "no rank stands out", unknown, min(counts, default=None)
-    listed = ", ".join(f"rank {r.rank} at {_place(stacks, r)}" for r in ranks[:4])
-    rarest, count = counts.most_common()[-1]
-    if count == 1 and max(counts.values()) > 1:
+    """Blame a rank that waits alone at its line of the user's code, while others share one."""
+    places = [_find_user_frame(stacks, rank) for rank in ranks]
+    rank_counts = Counter(place for place in places if place is not None)
+    if len(rank_counts) <= 1:
+        return HangBlame(rank=None, why="no rank stands out", place=min(rank_counts, default=None))
+    listed = ", ".join(f"rank {r.rank} at {_find_user_frame(stacks, r)}" for r in ranks[:4])
+    rarest_place, count = rank_counts.most_common()[-1]
+    if count == 1 and max(rank_counts.values()) > 1:
         why = f"it waits in a different place than the others: {listed}"
-        return ranks[places.index(rarest)], why, unknown, rarest
-    return None, f"the ranks wait in different places: {listed}", unknown, min(counts)
+        return HangBlame(ranks[places.index(rarest_place)], why, place=rarest_place)
+    why = f"the ranks wait in different places: {listed}"
+    return HangBlame(rank=None, why=why, place=min(rank_counts))
 
 
 def _blame_outside_rank(
     outside: Sequence[RankReport], stacks: Mapping[int, RankStacks], alone: bool = False
 ) -> HangBlame:
-    """Blame the first rank outside the collective. ``alone``: no other rank is running."""
+    """Blame the first of the ranks that are ``outside`` the collective, and say where it is.
+
+    If it waits for its data loader, name the worker process. ``alone``: no other rank is running.
+    """
     rank = outside[0]
     main = stacks[rank.rank].own if rank.rank in stacks else None
     if main is None or not main.frames:
-        return rank, "its Python stack could not be read", FailureClass.UNKNOWN, None
-    others = ", ".join(f"rank {r.rank}" for r in outside[1:5])
-    more = f"; also outside the collective: {others}" if others else ""
-    if _has_frame(_inner_frames(main), LOADER):
-        for child in stacks[rank.rank].children:
-            if child.os_state == STOPPED:
+        return HangBlame(rank, "its Python stack could not be read")
+    other_names = ", ".join(f"rank {other.rank}" for other in outside[1:5])
+    about_others = f"; also outside the collective: {other_names}" if other_names else ""
+    if _has_frame(_list_library_frames(main), LOADER_FRAMES):
+        workers = stacks[rank.rank].children
+        for worker in workers:
+            if worker.os_state == STOPPED:
                 why = (
-                    f"it waits for its data loader process {child.pid}, which is stopped (SIGSTOP)"
+                    f"it waits for its data loader process {worker.pid}, which is stopped (SIGSTOP)"
                 )
-                return rank, why + more, FailureClass.INFRASTRUCTURE, _place(stacks, rank)
-        busy = [
-            c
-            for c in stacks[rank.rank].children
-            if c.frames and not _has_frame(c.frames[:INNERMOST], LOADER_IDLE)
-        ]
-        if busy:
-            why = (
-                f"it waits for its data loader process {busy[0].pid}, "
-                f"which is in {busy[0].frames[0]}"
-            )
-            return rank, why + more, FailureClass.UNKNOWN, busy[0].place
-    at = f", called at {main.place}" if main.place and main.place not in main.frames[0] else ""
-    if alone:
-        where = f"it is in {main.frames[0]}"
-    else:
-        where = f"it is not in the collective but in {main.frames[0]}"
-    waits = f", and waits for {main.waits_for}" if main.waits_for in NAMED else ""
-    return rank, where + at + waits + more, FailureClass.UNKNOWN, main.place
+                return HangBlame(rank, why + about_others, FailureClass.INFRASTRUCTURE, main.place)
+        for worker in workers:
+            if worker.frames and not _is_idle_worker(worker):
+                why = (
+                    f"it waits for its data loader process {worker.pid}, "
+                    f"which is in {worker.frames[0]}"
+                )
+                return HangBlame(rank, why + about_others, place=worker.place)
+    innermost = main.frames[0]
+    why = f"it is in {innermost}" if alone else f"it is not in the collective but in {innermost}"
+    if main.place and main.place not in innermost:
+        why += f", called at {main.place}"
+    if main.waits_for in NAMED:
+        why += f", and waits for {main.waits_for}"
+    return HangBlame(rank, why + about_others, place=main.place)
 
 
-def _place(stacks: Mapping[int, RankStacks], rank: RankReport) -> str | None:
+def _find_user_frame(stacks: Mapping[int, RankStacks], rank: RankReport) -> str | None:
+    """Return the innermost frame of the user's own code in a rank, or None if it is unknown."""
     rank_stacks = stacks.get(rank.rank)
     return rank_stacks.own.place if rank_stacks is not None else None

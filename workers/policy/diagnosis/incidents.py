@@ -1,7 +1,9 @@
 """PURE: opens an incident at each failure and closes it when a later generation trains.
 
-The server does the same for lost attempts. Invariant: each lost step counts in one incident, even
-if an outage has several.
+The server does the same for lost attempts. An outage is a series of incidents with no training
+between them. Invariant: each lost step counts in one incident, even if an outage has several.
+
+An incident with a ``number`` is the restart of a single rank. All others have ended a generation.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FirstRestore, FollowUp, Incident, LastStep, RankReport
 from workers.contract.protection import LaterStage
 from workers.policy.diagnosis.counted_steps import resumed_step
+from workers.policy.diagnosis.gpu_faults import EXCERPT_CHARS
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import KEPT_INCIDENTS, CoordinatorState, Group
@@ -31,7 +34,7 @@ def put_incident(group: Group, incident: Incident) -> Group:
 
 
 def amend_incident(group: Group, **facts: Any) -> Group:
-    """Change the open incident."""
+    """Change fields of the incident that the group is recovering from, also in its history."""
     assert group.recovery is not None
     if "blamed_node" in facts:
         facts["blamed_node_name"] = _node_name(group, facts["blamed_node"])
@@ -44,14 +47,17 @@ def _node_name(group: Group, node_id: str | None) -> str | None:
     return next((place.label for place in group.spec.nodes if place.node_id == node_id), None)
 
 
-def with_witnesses(verdict: FailureVerdict, group: Group, seen: GroupObservation) -> FailureVerdict:
-    """Add what the remaining agents saw.
+def with_witnesses(
+    verdict: FailureVerdict, group: Group, observation: GroupObservation
+) -> FailureVerdict:
+    """Correct the verdict on a lost node by what the remaining agents know of their ranks.
 
-    A coordinator that was away learns of a loss long after the ranks have ended.
+    A coordinator that was away learns of a loss long after the ranks have ended, so their earliest
+    failure dates it. If no agent knows any rank, the verdict is marked as unwitnessed.
     """
     statuses = [
         agent.status
-        for agent in seen.agents
+        for agent in observation.agents
         if agent.status and agent.missing_since is None and not (agent.died or agent.node_lost)
     ]
     ranks = [
@@ -60,23 +66,21 @@ def with_witnesses(verdict: FailureVerdict, group: Group, seen: GroupObservation
         for rank in status.ranks
         if rank.generation == group.generation.number and not rank.serves
     ]
-    ends = [rank.ended_at for rank in ranks if rank.ended_at is not None and rank.exit_code != 0]
-    return replace(verdict, at=min([verdict.at, *ends]), is_unwitnessed=not ranks)
+    failure_times = [
+        rank.ended_at for rank in ranks if rank.ended_at is not None and rank.exit_code != 0
+    ]
+    return replace(verdict, at=min([verdict.at, *failure_times]), is_unwitnessed=not ranks)
 
 
 def new_incident(group: Group, verdict: FailureVerdict, node: str | None, now: float) -> Incident:
-    """Return a new incident. The attempt continues, unless the caller changes the action."""
+    """Return the incident for a verdict. ``node`` is the id of the blamed node, if there is one.
+
+    Its action says that the attempt continues. A caller that ends the attempt changes it.
+    """
     at = verdict.at or now
     blamed = group.report_of(verdict.rank)
     role = f", in role {blamed.role}" if blamed and blamed.role else ""
     where = f"{role}, on node {blamed.place.label}" if blamed else ""
-    steps = [r.step for r in group.ranks if r.step and r.generation == group.generation.number]
-    # The saved account may be a minute old.
-    knows_step = group.progress.reports_steps or (group.progress.counted_step and steps)
-    # The coordinator was lost with all agents.
-    if not steps and group.time_account.generation == group.generation.number:
-        steps = [group.time_account.step]
-    restored = group.restore.reached_step if group.restore is not None else 0
     return Incident(
         job_id=group.spec.job_id,
         attempt=group.spec.attempt,
@@ -92,25 +96,40 @@ def new_incident(group: Group, verdict: FailureVerdict, node: str | None, now: f
         blamed_node_name=_node_name(group, node),
         exit_code=verdict.exit_code,
         signal=verdict.signal,
-        excerpt=verdict.excerpt[-8192:],
+        excerpt=verdict.excerpt[-EXCERPT_CHARS:],
         stacks=verdict.stacks,
         drill=verdict.drill,
-        last_step=max([*steps, restored]) if knows_step else None,
+        last_step=_find_last_step(group),
         at_least=verdict.is_unwitnessed,
         phases_ms={"detect": round(max(0.0, now - at) * 1000, 3)},
     )
 
 
+def _find_last_step(group: Group) -> int | None:
+    """Return the newest step that the failed generation has reached, or None if it is unknown."""
+    generation = group.generation.number
+    steps = [rank.step for rank in group.ranks if rank.step and rank.generation == generation]
+    # A count of optimizer updates needs rank reports, because the saved one may be a minute old.
+    knows_step = group.progress.reports_steps or (group.progress.counted_step and steps)
+    if not knows_step:
+        return None
+    # If the coordinator was lost with all agents, only its saved time account has a step.
+    if not steps and group.time_account.generation == generation:
+        steps = [group.time_account.step]
+    restored_step = group.restore.reached_step if group.restore is not None else 0
+    return max([*steps, restored_step])
+
+
 def with_lost_steps(
     incident: Incident, step: int | None, source: Source, newest_step: int | None = None
 ) -> Incident:
-    """Return the incident with the number of lost steps.
+    """Return the incident with the step at which training resumed, and the number of lost steps.
 
-    ``step``: training continued from it; None if unknown.
-
-    ``newest_step``: the steps up to it are repeated on purpose.
+    ``step`` is the restored step, or None if it is unknown. ``newest_step`` is set if a newer state
+    was available: the steps up to it are repeated on purpose, to verify the resume, and are not
+    lost.
     """
-    # The failure that ended its generation has lost these steps.
+    # The restart of a single rank loses no steps. They belong to the failure that followed it.
     if incident.action == FollowUp.RESTART_RANK:
         return incident
     incident = replace(
@@ -132,88 +151,106 @@ def with_lost_steps(
 def resume_outage(
     incidents: Sequence[Incident], step: int, source: Source, newest_step: int | None
 ) -> list[Incident]:
-    """Return those of the open ``incidents`` that a restore changes.
+    """Apply a restore of ``step`` to the open ``incidents``, and return those that it changes.
 
-    Ranks have not run between them, so the first has the whole loss.
+    No ranks have trained between them, so the first one gets the whole loss. For the other
+    arguments, see ``with_lost_steps``.
     """
-    counted = [i for i in incidents if not i.number and i.last_step is not None]
-    # If all have resumed, the last restore has failed.
-    waiting = [i for i in counted if i.resumed_step is None] or counted[-1:]
-    outage = waiting[:1] + [replace(later, last_step=0) for later in waiting[1:]]
+    with_step = [each for each in incidents if not each.number and each.last_step is not None]
+    unresumed = [incident for incident in with_step if incident.resumed_step is None]
+    # If all have resumed already, the last restore has failed, and this one replaces it.
+    affected = unresumed or with_step[-1:]
+    outage = affected[:1] + [replace(later, last_step=0) for later in affected[1:]]
     return [with_lost_steps(incident, step, source, newest_step) for incident in outage]
 
 
 def correct_outage(
     incidents: Sequence[Incident], last: LastStep | None, not_before: float
 ) -> list[Incident]:
-    """Correct the open incident that ended the ranks which made the ``last`` step.
+    """Correct an open incident whose ranks no agent saw end, by the last step in their metrics.
 
-    Return it with that step and its time. Empty if agents saw these ranks.
+    They may have trained further, and stopped earlier, than the incident says. Its time never moves
+    before ``not_before``. Returns the corrected incident, or no incident if none needs it.
     """
     if last is None:
         return []
     candidates = [
-        i
-        for i in incidents
-        if i.attempt == last.attempt and i.generation <= last.generation and not i.number
+        each
+        for each in incidents
+        if each.attempt == last.attempt and each.generation <= last.generation and not each.number
     ]
     if not candidates:
         return []
-    incident = candidates[-1]
+    incident = candidates[-1]  # it has ended the ranks that made the last step
     if not incident.at_least or incident.last_step is None or incident.lost_steps is None:
         return []
-    # Keys start again if a coordinator loses its state.
-    earlier = (i for i in incidents[: incidents.index(incident)] if not i.number)
-    # An unseen restart may have kept them.
-    counted = sum(i.lost_steps or 0 for i in earlier if i.resumed_step == incident.resumed_step)
-    unseen = max(0, last.step - incident.last_step - counted)
-    # Not each step has metrics.
+    # Go by the order of the list, because keys start again if a coordinator loses its state.
+    earlier = (each for each in incidents[: incidents.index(incident)] if not each.number)
+    # Don't count steps again that an earlier incident has lost. An unseen restart may have kept
+    # them, so the metrics can include them.
+    already_lost = sum(
+        each.lost_steps or 0 for each in earlier if each.resumed_step == incident.resumed_step
+    )
+    unseen_steps = max(0, last.step - incident.last_step - already_lost)
+    # Not every step has metrics, so add the time of the known steps after the last that has.
     stopped_at = last.at + max(0, incident.last_step - last.step) * last.seconds
-    at = stopped_at if not_before <= stopped_at < incident.at else incident.at
+    failed_at = stopped_at if not_before <= stopped_at < incident.at else incident.at
     return [
         replace(
             incident,
-            at=at,
-            last_step=incident.last_step + unseen,
-            lost_steps=incident.lost_steps + unseen,
+            at=failed_at,
+            last_step=incident.last_step + unseen_steps,
+            lost_steps=incident.lost_steps + unseen_steps,
         )
     ]
 
 
 def _list_open_incidents(group: Group) -> list[Incident]:
+    """Return the incidents that ended a generation and are still open, oldest first."""
     return sorted(
         (i for i in group.history.incidents if i.recovered_at is None and not i.number),
         key=lambda i: i.key,
     )
 
 
-def _update(group: Group, incidents: Iterable[Incident]) -> Group:
-    changed = {i.key: i for i in incidents}
+def _replace_incidents(group: Group, incidents: Iterable[Incident]) -> Group:
+    """Put new versions of incidents into the group's history, and into its open recovery."""
+    changed_by_key = {i.key: i for i in incidents}
     recovery = group.recovery
     if recovery is not None:
-        recovery = replace(recovery, incident=changed.get(recovery.incident.key, recovery.incident))
-    incidents = tuple(changed.get(i.key, i) for i in group.history.incidents)
+        recovery = replace(
+            recovery, incident=changed_by_key.get(recovery.incident.key, recovery.incident)
+        )
+    incidents = tuple(changed_by_key.get(i.key, i) for i in group.history.incidents)
     return replace(group, recovery=recovery).with_history(incidents=incidents)
 
 
 def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
-    """Record where the next generation resumes.
+    """Record from which step the next generation resumes, and how many steps that loses.
 
-    That goes into the open incidents, and to the server, which has those of earlier attempts.
+    That goes into the open incidents. The server has those of earlier attempts, so it gets the
+    attempt's ``first_restore``.
     """
     if group.recovery is not None:
         group = put_incident(group, group.recovery.incident)
     if group.progress.counted_step is not None:  # the script reports no steps, and restores nothing
         return group
+    # Until the attempt trains, a new choice replaces the first, unless a failure has caused it.
     if group.first and (group.first_restore is None or group.recovery is None):
         first_restore = FirstRestore(restore.step, restore.source, restore.newest_step)
         group = replace(group, first_restore=first_restore)
     outage = _list_open_incidents(group)
-    return _update(group, resume_outage(outage, restore.step, restore.source, restore.newest_step))
+    return _replace_incidents(
+        group, resume_outage(outage, restore.step, restore.source, restore.newest_step)
+    )
 
 
 def needs_last_step(group: Group) -> bool:
-    """Return whether ranks start whose predecessors may have trained unseen."""
+    """Return whether to look up in the stored metrics how far the previous ranks have come.
+
+    That is needed while new ranks start, if the previous ones may have trained unseen: they
+    belonged to an earlier attempt, or no agent saw them end.
+    """
     if group.stage is not CoordinatorState.TRAINING or group.generation.training:
         return False
     if group.first and group.spec.attempt > 1:
@@ -222,24 +259,31 @@ def needs_last_step(group: Group) -> bool:
 
 
 def remember_last_step(group: Group, last: LastStep | None) -> Group:
+    """Use the last step in the stored metrics to correct the figures of the current recovery.
+
+    If an earlier attempt made that step, the server has the incident, so it is passed on.
+    """
     if last is None or group.generation.training:
         return group
     if last.attempt < group.spec.attempt and group.first_restore is not None:
         return replace(group, first_restore=replace(group.first_restore, last=last))
     outage = _list_open_incidents(group)
-    return _update(group, correct_outage(outage, last, not_before=group.time_account.opened_at))
+    return _replace_incidents(
+        group, correct_outage(outage, last, not_before=group.time_account.opened_at)
+    )
 
 
 def describe_doubt(reasons: Iterable[str]) -> str:
-    """Return the words for a resume with warnings of these reasons. Empty if there are none."""
+    """Return a clause that points to the warnings with these reasons, or "" if there are none."""
     names = ", ".join(dict.fromkeys(reasons))
     return f"the resume may be wrong: see {names}" if names else ""
 
 
 def describe_lost_steps(group: Group, steps: int, differs: bool = False) -> str:
-    """Return what a restart cost that repeats ``steps``.
+    """Return in words what a restart has cost that repeats ``steps`` steps.
 
-    If the job has warnings, it may have lost more than these.
+    If the job has warnings about its resumes, or this one ``differs``, it may have lost more than
+    these steps. The text then says so.
     """
     count = f"{steps} step{'' if steps == 1 else 's'}"
     doubts = (EventReason.RESUME_DIFFERS, *group.log.doubts) if differs else group.log.doubts
@@ -247,26 +291,23 @@ def describe_lost_steps(group: Group, steps: int, differs: bool = False) -> str:
 
 
 def _describe_cost(group: Group, incident: Incident) -> str:
-    """Return the lost steps of a recovery, and what was compared."""
+    """Return the end of a recovery's message: the lost steps, and the verdict on the resume."""
     if incident.lost_steps is None:
         return ""
     resumes = group.verification.resumes
-    bound = "at least " * incident.at_least
+    at_least = "at least " if incident.at_least else ""
     verification = resumes[-1].verification if resumes else None
+    # If the resume may be wrong, the steps that were repeated to verify it count too.
+    all_repeated_steps = incident.lost_steps + incident.verification_steps
     if verification is Verification.DIFFERS:
-        steps = incident.lost_steps + incident.verification_steps
-        return f", {bound}{describe_lost_steps(group, steps, differs=True)}"
+        return f", {at_least}{describe_lost_steps(group, all_repeated_steps, differs=True)}"
+    on_purpose = ""
     if group.log.doubts:
-        steps = incident.lost_steps + incident.verification_steps
-        text = f", {bound}{describe_lost_steps(group, steps)}"
-        on_purpose = ""
+        text = f", {at_least}{describe_lost_steps(group, all_repeated_steps)}"
     else:
-        text = f", {bound}{describe_lost_steps(group, incident.lost_steps)}"
-        on_purpose = (
-            f", {incident.verification_steps} repeated on purpose"
-            if incident.verification_steps
-            else ""
-        )
+        text = f", {at_least}{describe_lost_steps(group, incident.lost_steps)}"
+        if incident.verification_steps:
+            on_purpose = f", {incident.verification_steps} repeated on purpose"
     if not resumes or incident.restored_from is Source.NONE:
         return text
     return f"{text}{on_purpose}; verification: {verification or 'none yet'}"
@@ -278,94 +319,112 @@ def close_incident(incident: Incident, at: float) -> Incident:
 
 
 def with_script_resume(incident: Incident, step: int | None) -> Incident:
-    """Complete a closed incident of a script with counted steps.
+    """Add the lost steps to a closed incident of a script that resumes from its own checkpoints.
 
-    ``step``: that of its own checkpoint; None if unknown.
+    ``step`` is that of the checkpoint that it has loaded, or None if that is unknown.
     """
-    # If the checkpoint is ahead, the count has missed steps.
+    # If the checkpoint is ahead of our count of updates, that count is wrong.
     if step is None or incident.last_step is None or step > incident.last_step:
         return replace(incident, resumed_step=step, lost_steps=None, recovery_seconds=None)
-    # It has closed at the first repeated step, because catching up takes as long as the job so far.
+    # A script that starts over needs as long to catch up as it had run. So its incident was closed
+    # at the first repeated step, which is no recovery time.
     if step == 0:
         incident = replace(incident, recovery_seconds=None)
     return with_lost_steps(incident, step, Source.NONE)
 
 
 def with_later_loss(incident: Incident, later: LaterStage | None) -> Incident:
-    """Add the steps that a later stage has lost to a closed incident.
+    """Add to a closed incident the steps that the job's later training without snapshots has lost.
 
-    If they are unknown, so is the sum.
+    If their number is unknown, so is the sum.
     """
     if later is None or incident.lost_steps is None or incident.generation < later.first_generation:
         return incident
-    reached = later.starts.step_before
-    step = later.resumed_step
-    is_previous = incident.generation == later.previous_generation
-    if not is_previous or not reached or step is None or step > reached:
+    reached_step = later.starts.step_before
+    resumed_at_step = later.resumed_step
+    # The stage remembers its steps only for its last restart.
+    is_last_restart = incident.generation == later.previous_generation
+    if (
+        not is_last_restart
+        or not reached_step
+        or resumed_at_step is None
+        or resumed_at_step > reached_step
+    ):
         return replace(incident, lost_steps=None, recovery_seconds=None)
-    # It has yet to catch up.
-    return replace(incident, lost_steps=incident.lost_steps + reached - step, recovery_seconds=None)
+    lost_steps = incident.lost_steps + reached_step - resumed_at_step
+    # There is no recovery time, because the training has yet to catch up.
+    return replace(incident, lost_steps=lost_steps, recovery_seconds=None)
 
 
 def with_phases(recovery: RecoveryProgress, ranks: tuple[RankReport, ...], now: float) -> Incident:
-    """Return the incident, closed and with its phases. They add up to the recovery time."""
+    """Return the recovery's incident, closed and with the milliseconds of each phase.
+
+    The phases add up to the recovery time. That ends with the first new step of the last rank, or
+    with the launch if not all ranks have made one.
+    """
     incident = recovery.incident
-    stopped = recovery.stopped_at or recovery.decided_at
-    launched = max(r.started_at or now for r in ranks)
-    marks = [
+    stopped_at = recovery.stopped_at or recovery.decided_at
+    launched_at = max(rank.started_at or now for rank in ranks)
+    spans = [  # name, start, end
         ("detect", incident.at, recovery.decided_at),
-        ("stop", recovery.decided_at, stopped),
-        ("launch", stopped, launched),
+        ("stop", recovery.decided_at, stopped_at),
+        ("launch", stopped_at, launched_at),
     ]
-    end = launched
-    if all(r.new_step_at is not None for r in ranks):
-        load_times = [r.first_step_at if r.counted else r.loaded_at for r in ranks]
-        loaded = max(launched, *(at or 0.0 for at in load_times))
-        restored = loaded
-        if loaded > launched:
-            marks.append(("load", launched, loaded))
-        if not any(r.counted for r in ranks):
-            restored = max(r.restored_at or loaded for r in ranks)
-            marks.append(("restore", loaded, restored))
-        end = max(r.new_step_at or now for r in ranks)
-        marks.append(("first_step", restored, end))
-    phases = {name: round(max(0.0, to - since) * 1000, 3) for name, since, to in marks}
-    return close_incident(replace(incident, phases_ms=phases), end)
+    recovered_at = launched_at
+    if all(rank.new_step_at is not None for rank in ranks):
+        # A script whose steps are only counted never asks for its state, so it has no restore
+        # phase. Its loading ends with its first update.
+        load_times = [rank.first_step_at if rank.counted else rank.loaded_at for rank in ranks]
+        loaded_at = max(launched_at, *(at or 0.0 for at in load_times))
+        restored_at = loaded_at
+        if loaded_at > launched_at:
+            spans.append(("load", launched_at, loaded_at))
+        if not any(rank.counted for rank in ranks):
+            restored_at = max(rank.restored_at or loaded_at for rank in ranks)
+            spans.append(("restore", loaded_at, restored_at))
+        recovered_at = max(rank.new_step_at or now for rank in ranks)
+        spans.append(("first_step", restored_at, recovered_at))
+    phases_ms = {name: round(max(0.0, end - start) * 1000, 3) for name, start, end in spans}
+    return close_incident(replace(incident, phases_ms=phases_ms), recovered_at)
 
 
 def mark_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Group:
-    """Mark the generation as training, and close open incidents."""
+    """Mark the generation as training, close the open incidents, and report the recovery."""
     if group.first:
-        # Ranks may have ended before we noticed.
-        started = min([now, *(r.ended_at for r in ranks if r.ended_at is not None)])
-        group = replace(group, started_at=started)
+        # Ranks may have ended before we noticed that they train.
+        started_at = min([now, *(rank.ended_at for rank in ranks if rank.ended_at is not None)])
+        group = replace(group, started_at=started_at)
     outage = _list_open_incidents(group)
-    group, incident = _close_all(group, ranks, now)
+    group, incident = _close_open_incidents(group, ranks, now)
     if incident is not None:
-        incident = _with_earlier(incident, [i for i in outage if i.key != incident.key])
-        message = (
-            f"{incident.cause}: "
-            f"{_describe_recovery(group, incident)}{_describe_cost(group, incident)}"
-        )
-        step = group.replicas.uncompared_after
-        if step is not None:
-            message += (
-                f"; a flipped bit after step {step} may go unnoticed, "
-                "because the replicas were not compared in full"
-            )
-        group = group.with_event(now, EventReason.RECOVERED, message, incident.blamed_rank)
-    full = len(group.spec.nodes) == group.spec.resources.nodes  # then all sizes get another chance
-    elastic = group.membership.elastic or all(r.elastic for r in ranks)
+        earlier = [each for each in outage if each.key != incident.key]
+        group = _report_recovery(group, _sum_outage(incident, earlier), now)
+    # Back at its full size, the job may again try the sizes with which its script has failed.
+    has_full_size = len(group.spec.nodes) == group.spec.resources.nodes
     group = group.with_membership(
-        elastic=elastic,
+        elastic=group.membership.elastic or all(rank.elastic for rank in ranks),
         last_trained_size=None,
-        failed_sizes=frozenset() if full else group.membership.failed_sizes,
+        failed_sizes=frozenset() if has_full_size else group.membership.failed_sizes,
     )
     return group.with_generation(training=True)
 
 
-def _with_earlier(incident: Incident, earlier: Sequence[Incident]) -> Incident:
-    """Return a closed incident with the figures of its whole outage."""
+def _report_recovery(group: Group, incident: Incident, now: float) -> Group:
+    """Add the event that says how the job has recovered, and what that has cost."""
+    message = (
+        f"{incident.cause}: {_describe_recovery(group, incident)}{_describe_cost(group, incident)}"
+    )
+    step = group.replicas.uncompared_after
+    if step is not None:
+        message += (
+            f"; a flipped bit after step {step} may go unnoticed, "
+            "because the replicas were not compared in full"
+        )
+    return group.with_event(now, EventReason.RECOVERED, message, incident.blamed_rank)
+
+
+def _sum_outage(incident: Incident, earlier: Sequence[Incident]) -> Incident:
+    """Return a closed incident with the lost steps and time of the ``earlier`` ones added."""
     if not earlier or incident.lost_steps is None or incident.recovery_seconds is None:
         return incident
     return replace(
@@ -381,30 +440,31 @@ def name_source(source: Source) -> str:
 
 
 def _describe_recovery(group: Group, incident: Incident) -> str:
-    is_counted = group.progress.counted_step is not None
+    """Return in words how long the recovery took and where it resumed, as far as that is known."""
+    is_counted = group.progress.counted_step is not None  # we only count optimizer updates
     if is_counted and incident.resumed_step == 0:
         return "the script has started over"
     if group.later_stage and incident.lost_steps is not None:
         return "the training without snapshots runs again"
     if incident.recovery_seconds is None:
         return "the script runs again, but KeepStep cannot tell which steps it repeats"
-    if "first_step" in incident.phases_ms:
+    if "first_step" in incident.phases_ms:  # all ranks have made a new step
         source = name_source(incident.restored_from)
         if is_counted:
             source = "the script's own checkpoint"
-        bound = "at least " if incident.at_least else ""
-        return f"recovered in {bound}{incident.recovery_seconds:.3f} s from {source}"
+        at_least = "at least " if incident.at_least else ""
+        return f"recovered in {at_least}{incident.recovery_seconds:.3f} s from {source}"
     if group.progress.reports_steps or is_counted:
-        silent = "the script has made no new step"
+        reason = "the script has made no new step"
     else:
-        silent = "the script reports no steps"
+        reason = "the script reports no steps"
     return (
         f"relaunched in {incident.recovery_seconds:.3f} s; "
-        f"{silent}, so KeepStep cannot tell when training continued"
+        f"{reason}, so KeepStep cannot tell when training continued"
     )
 
 
-def _close_all(
+def _close_open_incidents(
     group: Group, ranks: tuple[RankReport, ...], now: float
 ) -> tuple[Group, Incident | None]:
     """Close all open incidents. Return also the newest one, or None if there was no recovery."""
@@ -413,14 +473,18 @@ def _close_all(
     newest = with_phases(group.recovery, ranks, now)
     assert newest.recovered_at is not None
 
-    def completed(incident: Incident) -> Incident:
-        step = resumed_step(group, ranks) if "first_step" in newest.phases_ms else None
+    def add_script_losses(incident: Incident) -> Incident:
+        """Add the lost steps that only the restarted script shows, because it has no snapshots."""
         if group.progress.counted_step is None:
             return with_later_loss(incident, group.protection.later_stage)
+        has_new_step = "first_step" in newest.phases_ms
+        step = resumed_step(group, ranks) if has_new_step else None
         return with_script_resume(incident, step)
 
     for incident in group.history.incidents:
         if incident.recovered_at is None and incident.key != newest.key:
-            group = put_incident(group, completed(close_incident(incident, newest.recovered_at)))
-    newest = completed(newest)
+            group = put_incident(
+                group, add_script_losses(close_incident(incident, newest.recovered_at))
+            )
+    newest = add_script_losses(newest)
     return replace(put_incident(group, newest), recovery=None), newest

@@ -2,6 +2,9 @@
 
 Only proof makes steps count as lost: the restored step, the optimizer's own count, or the
 fingerprints of the weights.
+
+In a script that reports no steps, KeepStep counts the optimizer's updates, and the report is
+``counted``. A later stage is a training without snapshots that follows one with them.
 """
 
 from __future__ import annotations
@@ -24,78 +27,85 @@ REMEDIES = {
 
 
 def remember_start(group: Group, now: float) -> Group:
-    """Judge each generation's start once, by rank 0.
+    """Record whether this generation has resumed or started over, and warn in the second case.
 
-    Call it before the group takes the steps of its ranks.
+    Only rank 0's report decides, and only once. Call it before the group's progress includes the
+    new steps, because it notes how far the job had come before.
     """
     starts = group.protection.starts
     rank = group.ranks[0]
-    if starts.generation != group.generation.number:
+    if starts.generation != group.generation.number:  # the first report of this generation
         progress = group.progress
         step_before = progress.best_step if progress.reports_steps else progress.counted_step
         starts = replace(
             starts, generation=group.generation.number, kind=None, step_before=step_before
         )
-    if rank.rank != 0:
+    if rank.rank != 0:  # the node of rank 0 has not reported
         return group.with_protection(starts=starts)
     shows_no_steps = (
         group.generation.number > 0 and starts.step_before is None and is_unseen(group, now)
     )
-    judged = _follow_start(starts, rank, shows_no_steps)
+    new_starts = _update_start_history(starts, rank, shows_no_steps)
     subject = f"Generation {group.generation.number}"
-    return _warn(group.with_protection(starts=judged), subject, starts, judged, rank, now)
+    return _warn_if_started_over(
+        group.with_protection(starts=new_starts), subject, starts, new_starts, rank, now
+    )
 
 
 def remember_later_stage(group: Group, now: float) -> Group:
-    """Judge the starts of a ``LaterStage`` by the same rules.
+    """Track a later stage, and judge each of its starts as ``remember_start`` does for the job.
 
-    Call it after the group has taken the steps of its ranks.
+    Call it after the group's progress includes the ranks' new steps.
     """
     later = group.protection.later_stage
-    after_step = group.progress.best_step or 0
-    if later and (later.after_step < after_step or group.ranks[0].counted):
+    job_step = group.progress.best_step or 0
+    # The stage is over once the job reports a new step, or its updates count as the job's steps.
+    if later and (later.after_step < job_step or group.ranks[0].counted):
         group = group.with_protection(later_stage=None)
         later = None
     if not _runs_later_stage(group.ranks[0], later):
         return group
-    later = later or LaterStage(
-        after_step, group.generation.number, starts=StartHistory(group.generation.number)
-    )
+    generation = group.generation.number
+    later = later or LaterStage(job_step, generation, starts=StartHistory(generation))
     starts = later.starts
     rank = _as_counted(group.ranks[0])
-    if starts.generation != group.generation.number:
+    if starts.generation != generation:  # the stage has been restarted
         later = replace(later, previous_generation=starts.generation, resumed_step=None)
-        starts = replace(
-            starts, generation=group.generation.number, kind=None, step_before=later.step
-        )
+        starts = replace(starts, generation=generation, kind=None, step_before=later.step)
     shows_no_steps = later.previous_generation is not None and later.step is None
-    judged = _follow_start(starts, rank, shows_no_steps)
-    later = replace(later, starts=judged)
+    new_starts = _update_start_history(starts, rank, shows_no_steps)
+    later = replace(later, starts=new_starts)
     if rank.step:
-        step = rank.step if rank.loaded_step is not None or judged.counts_from_zero else 0
+        knows_step = rank.loaded_step is not None or new_starts.counts_from_zero
         later = replace(
             later,
-            step=step,
-            resumed_step=0 if judged.counts_from_zero else rank.loaded_step or None,
+            step=rank.step if knows_step else 0,
+            resumed_step=0 if new_starts.counts_from_zero else (rank.loaded_step or None),
         )
-    subject = f"In generation {group.generation.number}, the training after step {after_step:,}"
-    return _warn(group.with_protection(later_stage=later), subject, starts, judged, rank, now)
+    subject = f"In generation {generation}, the training after step {job_step:,}"
+    group = group.with_protection(later_stage=later)
+    return _warn_if_started_over(group, subject, starts, new_starts, rank, now)
 
 
 def _runs_later_stage(rank: RankReport, later: LaterStage | None) -> bool:
+    """Return whether the report is that of rank 0, and shows it in a later stage.
+
+    ``later`` is the stage that is known from earlier reports, if any.
+    """
     if rank.rank != 0 or rank.counted:
         return False
-    if rank.step or rank.restored is not None:
+    if rank.step or rank.restored is not None:  # this process has run a stage with snapshots
         return rank.has_stepped_down
     if not rank.updates or not later:
         return False
-    # A restart may skip the finished stage. Only a later stage that made the script's first counted
-    # update has fingerprints.
+    # A restarted script may skip the finished stage, so its first updates may be those of the later
+    # one. We assume so only if that stage made the script's first counted update before, too, which
+    # left a ``first_update``. Or this generation is already known to run it.
     return bool(later.starts.first_update) or later.starts.generation == rank.generation
 
 
 def _as_counted(rank: RankReport) -> RankReport:
-    """Return the report as if no stage had come before the rank's updates."""
+    """Return the report with the optimizer's updates as its steps, as if no stage came before."""
     step = rank.updates.step if rank.updates else None
     loaded_step = rank.updates.loaded_step if rank.updates else None
     return replace(
@@ -103,18 +113,23 @@ def _as_counted(rank: RankReport) -> RankReport:
     )
 
 
-def _follow_start(starts: StartHistory, rank: RankReport, shows_no_steps: bool) -> StartHistory:
+def _update_start_history(
+    starts: StartHistory, rank: RankReport, shows_no_steps: bool
+) -> StartHistory:
     """Update the history from the rank's report, and judge the start once that is possible.
 
     ``shows_no_steps``: a restarted training has never shown a step, and probably never will.
     """
-    # The script has switched its optimizer, or loaded a state later.
+    # A rank withdraws ``first_update`` if the script switches its optimizer or loads a state later.
     if rank.counted and rank.first_update is None:
-        if starts.kind is StartKind.RESUMED and starts.switched_in not in (None, starts.generation):
-            # The proof covers only the training before the switch.
+        has_switched_before = starts.switched_in not in (None, starts.generation)
+        if starts.kind is StartKind.RESUMED and has_switched_before:
+            # The proof of the resume covers only the training before the switch.
             starts = replace(starts, kind=StartKind.UNVERIFIED)
         starts = replace(starts, first_update=None, switched_in=starts.generation)
-    if starts.kind is not None or not (rank.step or shows_no_steps):
+    is_judged = starts.kind is not None
+    can_judge = rank.step or shows_no_steps
+    if is_judged or not can_judge:
         return starts
     starts = replace(starts, kind=judge_start(starts, rank))
     if starts.kind is StartKind.FIRST:
@@ -127,6 +142,11 @@ def _follow_start(starts: StartHistory, rank: RankReport, shows_no_steps: bool) 
 
 
 def judge_start(starts: StartHistory, rank: RankReport) -> StartKind:
+    """Return whether a start has resumed or started over, by the best evidence that there is.
+
+    That is the step that KeepStep restored, then the optimizer's own count, and last a comparison
+    of this start's first update with that of the job's first start.
+    """
     if not rank.step:
         return StartKind.UNVERIFIED
     if starts.step_before is None:
@@ -136,33 +156,39 @@ def judge_start(starts: StartHistory, rank: RankReport) -> StartKind:
     if rank.loaded_step:  # a script may load the same checkpoint at every start
         is_same_checkpoint = rank.loaded_step == starts.first_step
         return StartKind.STARTED_OVER if is_same_checkpoint else StartKind.RESUMED
-    first = starts.first_update
-    newest = rank.first_update
-    if first is None or newest is None:
+    job_first_update = starts.first_update
+    new_first_update = rank.first_update
+    if job_first_update is None or new_first_update is None:
         return StartKind.UNVERIFIED
-    if newest.has_optimizer_state and not first.has_optimizer_state:
+    if new_first_update.has_optimizer_state and not job_first_update.has_optimizer_state:
         return StartKind.RESUMED
-    if set(first.fingerprints) & set(newest.fingerprints):
+    # The weights are the same as at the job's first start.
+    if set(job_first_update.fingerprints) & set(new_first_update.fingerprints):
         return StartKind.STARTED_OVER
     return StartKind.UNVERIFIED
 
 
-def _warn(
+def _warn_if_started_over(
     group: Group,
     subject: str,
-    before: StartHistory,
+    old_starts: StartHistory,
     starts: StartHistory,
     rank: RankReport,
     now: float,
 ) -> Group:
-    if starts.kind in (before.kind, StartKind.FIRST, StartKind.RESUMED):
+    """Add a warning if a start has just been judged as started over or as unverified.
+
+    ``old_starts`` and ``starts`` are the history before and after that. ``subject`` begins the
+    message.
+    """
+    if starts.kind in (old_starts.kind, StartKind.FIRST, StartKind.RESUMED):
         return group
     report = decide_protection(group, now) or group.protection.report
     if report is None or (not rank.step and _checks_own_start(report)):
         return group
-    steps = max(0, (starts.step_before or 0) - starts.first_step)
-    noun = "steps" if steps > 1 else "step"
-    lost = f"{steps:,} {noun}" if steps else "its earlier work"
+    lost_steps = max(0, (starts.step_before or 0) - starts.first_step)
+    noun = "steps" if lost_steps > 1 else "step"
+    lost = f"{lost_steps:,} {noun}" if lost_steps else "its earlier work"
     if starts.kind is StartKind.STARTED_OVER:
         text = f"started over, so the job lost {lost}"
     elif rank.loaded_step == 0:

@@ -1,4 +1,8 @@
-"""PURE: decides a job's level of protection, and whether that is less than the job demands."""
+"""PURE: decides a job's level of protection, and whether that is less than the job demands.
+
+The level says what a restart would continue from: KeepStep's snapshots, the script's own
+checkpoints, or nothing.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,11 @@ UNSEEN = ProtectionReport(
 
 
 def remember_protection(group: Group, now: float) -> Group:
-    """Keep the level that the ranks show. It stays while they show none, as during a restart."""
+    """Store in the group what its ranks show about their protection.
+
+    The last level stays while they show none, as during a restart.
+    """
+    # A trainer's callback has connected the job to KeepStep, and not the script itself.
     if any(rank.is_unasked for rank in group.ranks):
         group = group.with_protection(is_unasked=True)
     if group.spec.restart.resume and any(_lacks_snapshots(rank) for rank in group.ranks):
@@ -57,14 +65,16 @@ def decide_protection(group: Group, now: float) -> ProtectionReport | None:
 
     None if the ranks do not show it yet.
     """
-    reports = [report for report in map(_find_report, group.ranks) if report]
+    reports = [report for report in map(_find_protection, group.ranks) if report]
     if not reports and group.protection.report is None and is_unseen(group, now):
         reports = [UNSEEN]
     lowest = min(reports, key=lambda report: report.level.order, default=None)
-    if lowest is SNAPSHOTS and len(reports) < group.spec.world_size:
+    if lowest is SNAPSHOTS and len(reports) < group.spec.world_size:  # the others may have less
         return None
     if lowest is None or lowest.level is not ProtectionLevel.NONE:
         return lowest
+    # The rank knows of no protection. But the spec may name the script's own checkpoints, or a
+    # restart may have proved that it loads them.
     if group.spec.restart.resume is not None:
         return DECLARED
     later = group.later_stage
@@ -76,7 +86,8 @@ def decide_protection(group: Group, now: float) -> ProtectionReport | None:
     return PROVEN if has_resumed else lowest
 
 
-def _find_report(rank: RankReport) -> ProtectionReport | None:
+def _find_protection(rank: RankReport) -> ProtectionReport | None:
+    """Return the protection that a rank states or shows, or None if it is too early to tell."""
     if rank.protection is not None:
         return rank.protection
     if rank.restored is not None:
@@ -85,32 +96,33 @@ def _find_report(rank: RankReport) -> ProtectionReport | None:
 
 
 def _lacks_snapshots(rank: RankReport) -> bool:
-    return _find_report(rank) not in (None, SNAPSHOTS)
+    return _find_protection(rank) not in (None, SNAPSHOTS)
 
 
 def is_unseen(group: Group, now: float) -> bool:
     """Return whether the script seems to do its work without any step that KeepStep sees."""
     if any(rank.step or rank.restored is not None for rank in group.ranks):
         return False
+    # A script that has reported steps before gets the full time for its start.
     seconds = group.spec.timeouts.start_s if group.progress.reports_steps else UNSEEN_S
-    return _has_run(group, seconds, now)
+    return _has_run_or_succeeded(group, seconds, now)
 
 
-def _has_run(group: Group, seconds: float, now: float) -> bool:
-    """Return whether all ranks have succeeded, or have run for that long."""
+def _has_run_or_succeeded(group: Group, seconds: float, now: float) -> bool:
+    """Return whether all ranks have succeeded, or one of them has run for ``seconds``."""
     ranks = group.ranks
     if len(ranks) < group.spec.world_size:
         return False
-    return (
-        all(rank.exit_code == 0 for rank in ranks)
-        or max((r.ended_at or now) - (r.started_at or now) for r in ranks) >= seconds
-    )
+    if all(rank.exit_code == 0 for rank in ranks):
+        return True
+    longest_run_s = max((rank.ended_at or now) - (rank.started_at or now) for rank in ranks)
+    return longest_run_s >= seconds
 
 
 def judge_protection(
     group: Group, ranks: Sequence[RankReport], now: float
 ) -> FailureVerdict | None:
-    """Return a verdict if the job demands more.
+    """Return a failure verdict if the job has less protection than ``min_protection`` demands.
 
     A script that shows nothing may still be loading, so it gets ``timeouts.start_s``.
     """
@@ -119,10 +131,10 @@ def judge_protection(
     start_s = group.spec.timeouts.start_s
     if report is None or not report.level.is_below(demanded):
         return None
-    # A rank with snapshots may be ahead of the others, while the job still has the level from their
-    # long start.
+    # The job's low level may date from a long start in which no rank showed anything. So it is
+    # evident only if a rank itself shows that it lacks snapshots.
     is_evident = any(_lacks_snapshots(rank) for rank in ranks)
-    if not is_evident and not _has_run(group, start_s, now):
+    if not is_evident and not _has_run_or_succeeded(group, start_s, now):
         return None
     evidence = report.describe_refusal(demanded)
     if not is_evident and any(rank.ended_at is None for rank in ranks):

@@ -39,32 +39,35 @@ def mark_ended_if_raised(rank: RankReport, now: float) -> RankReport:
 
 
 def training_since(group: Group, ranks: tuple[RankReport, ...], now: float) -> float | None:
-    """Return when the generation made its first new step.
+    """Return the Unix time from which the generation counts as training. None: not known yet.
 
-    Without reported steps, return a time shortly after its launch.
+    Usually that is when the last rank made its first new step. For a script that reports no steps,
+    it is a time after the launch, which may be in the future.
     """
     if len(ranks) < group.spec.world_size:
         return None
-    new_steps = [r.new_step_at for r in ranks]
-    if all(t is not None for t in new_steps):
-        return max(t for t in new_steps if t is not None)
-    if group.later_stage and ranks[0].updates:
+    new_step_times = [rank.new_step_at for rank in ranks if rank.new_step_at is not None]
+    if len(new_step_times) == len(ranks):
+        return max(new_step_times)
+    if group.later_stage and ranks[0].updates:  # a training without snapshots has made an update
         return ranks[0].updates.first_step_at
-    if group.expects_steps or any(r.reports_steps for r in ranks):
+    if group.expects_steps or any(rank.reports_steps for rank in ranks):
         return None
-    # The restored state belongs to a stage after that loop.
-    if any(r.protection == LATER_LOOP and r.restored is None for r in ranks):
+    # The ranks run a loop without snapshots, and the state to restore belongs to a stage after it.
+    if any(rank.protection == LATER_LOOP and rank.restored is None for rank in ranks):
         return None
-    launched = max(r.started_at or now for r in ranks)
+    launched_at = max(rank.started_at or now for rank in ranks)
+    start_s = group.spec.timeouts.start_s
+    # Wait for optimizer updates if there were some before, unless that would delay a drain.
     is_draining = any(node.index in group.membership.draining for node in group.spec.nodes)
     later = group.protection.later_stage
     if later and later.step is not None and not is_draining:
-        # Its first update shows what was lost.
-        return max(r.phase_at or launched for r in ranks) + group.spec.timeouts.start_s
+        # The first update of that training will show what it has lost.
+        return max(rank.phase_at or launched_at for rank in ranks) + start_s
     if group.progress.counted_step is not None and not is_draining:
-        # The script may have no steps left.
-        return None if all(r.counted for r in ranks) else launched + group.spec.timeouts.start_s
-    return launched if group.recovery is not None else launched + QUIET_S
+        # Until all ranks count updates, the wait has a limit: the script may have none left.
+        return None if all(rank.counted for rank in ranks) else launched_at + start_s
+    return launched_at if group.recovery is not None else launched_at + QUIET_S
 
 
 def report_nonfinite(group: Group, ranks: tuple[RankReport, ...], now: float) -> Group:
@@ -84,85 +87,100 @@ def report_nonfinite(group: Group, ranks: tuple[RankReport, ...], now: float) ->
 
 
 def measure_silence(
-    group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float
+    group: Group, observation: GroupObservation, ranks: tuple[RankReport, ...], now: float
 ) -> GroupSilence | None:
     """Return how long the current generation has shown no sign of life, and the limit.
 
     None if there is nothing to watch. Agents measure ages, so clocks of different nodes are never
     compared. With ``hang_s: auto``, the limit counts from the last sign of progress.
     """
-    alive = {r.rank: r for r in ranks if r.ended_at is None}
-    if not alive:
+    running = {rank.rank: rank for rank in ranks if rank.ended_at is None}
+    if not running:
         return None
     if is_unattached(group, ranks):
-        return _unreported_silence(group, seen, alive, now)
-    if group.spec.timeouts.hang_s == "auto" and any(r.has_left_trainer for r in alive.values()):
-        return _unreported_silence(group, seen, alive, now)
-    age = _age(group, seen, alive, now, lambda status: status.silent)
-    idle = age
-    if group.spec.timeouts.hang_s == "auto":
-        idle = _age(group, seen, alive, now, lambda status: status.silent | status.idle)
-    limit, name = max(_limit(group, r) for r in alive.values())
-    return GroupSilence(age, now - age, limit, name, progress_s=max(0.0, age - idle))
+        return _measure_unreported_silence(group, observation, running, now)
+    has_auto_limit = group.spec.timeouts.hang_s == "auto"
+    # After its trainer, a script without KeepStep's calls cannot announce its remaining work.
+    if has_auto_limit and any(rank.has_left_trainer for rank in running.values()):
+        return _measure_unreported_silence(group, observation, running, now)
+    silent_s = _measure_age_s(group, observation, running, now, lambda status: status.silent)
+    idle_s = silent_s
+    if has_auto_limit:  # batches and output count as progress too
+        idle_s = _measure_age_s(
+            group, observation, running, now, lambda status: status.silent | status.idle
+        )
+    limit_s, setting = max(_choose_silence_limit(group, rank) for rank in running.values())
+    progress_s = max(0.0, silent_s - idle_s)
+    return GroupSilence(silent_s, now - silent_s, limit_s, setting, progress_s=progress_s)
 
 
 def is_unattached(group: Group, ranks: tuple[RankReport, ...]) -> bool:
-    """Return whether no rank reports steps or has to.
+    """Return whether no rank reports steps, and none is expected to by now.
 
-    A script without KeepStep's calls may take any time to reach its trainer.
+    Earlier steps raise no expectation if only a trainer's callback has reported them
+    (``is_unasked``). A script without KeepStep's calls may take any time to reach its trainer.
     """
     if any(rank.reports_steps for rank in ranks):
         return False
     return group.protection.is_unasked or not group.expects_steps
 
 
-def _unreported_silence(
-    group: Group, seen: GroupObservation, alive: dict[int, RankReport], now: float
+def _measure_unreported_silence(
+    group: Group, observation: GroupObservation, running: dict[int, RankReport], now: float
 ) -> GroupSilence | None:
-    """Watch a script that reports no steps.
+    """Return the silence of a script that reports no steps now, or None if nothing shows it.
 
-    It cannot announce an evaluation, so the time between counted steps has no limit.
+    Only the time without output and CPU use has a limit, if the job sets ``silence_s``. The time
+    since the last step has none, because such a script cannot announce an evaluation.
     """
-    quiet = None
-    limit = group.spec.timeouts.silence_s
-    if limit:
-        age = _age(group, seen, alive, now, lambda status: status.quiet)
-        quiet = GroupSilence(age, now - age, limit, "timeouts.silence_s", steps=False)
+    inactivity = None
+    limit_s = group.spec.timeouts.silence_s
+    if limit_s:
+        quiet_s = _measure_age_s(group, observation, running, now, lambda status: status.quiet)
+        inactivity = GroupSilence(
+            quiet_s, now - quiet_s, limit_s, "timeouts.silence_s", steps=False
+        )
     has_steps = group.progress.counted_step is not None or group.progress.reports_steps
-    if not has_steps or (quiet and quiet.over):
-        return quiet
-    age = _age(group, seen, alive, now, lambda status: status.silent)
-    return GroupSilence(age, now - age, math.inf, "timeouts.silence_s")
+    if not has_steps or (inactivity and inactivity.over):
+        return inactivity
+    silent_s = _measure_age_s(group, observation, running, now, lambda status: status.silent)
+    return GroupSilence(silent_s, now - silent_s, math.inf, "timeouts.silence_s")
 
 
-def _age(
+def _measure_age_s(
     group: Group,
-    seen: GroupObservation,
-    alive: dict[int, RankReport],
+    observation: GroupObservation,
+    running: dict[int, RankReport],
     now: float,
     ages_of: Callable[[AgentStatus], dict[int, float]],
 ) -> float:
-    """Return the youngest age that the agents report, in seconds."""
-    oldest_s = heartbeat_s(len(seen.agents)) + REPORT_DELAY_S
-    ages = {}
-    for agent in seen.agents:
+    """Return the seconds since any of the ``running`` ranks last gave a certain sign of life.
+
+    ``ages_of`` picks these seconds, by rank, from an agent's status. The age of the status is
+    added, but only up to a limit, because beyond that it is the agent that is silent.
+    """
+    max_report_age_s = heartbeat_s(len(observation.agents)) + REPORT_DELAY_S
+    age_by_rank = {}
+    for agent in observation.agents:
         if agent.status is None or agent.status.generation != group.generation.number:
             continue
-        report_age = min(max(0.0, now - (agent.heard_at or now)), oldest_s)
+        report_age_s = min(max(0.0, now - (agent.heard_at or now)), max_report_age_s)
         for rank, age in ages_of(agent.status).items():
-            if rank in alive:
-                ages[rank] = age + report_age
-    stopped = [age for rank, age in ages.items() if alive[rank].os_state == STOPPED]
-    # Other ranks do not excuse a stopped process.
-    return max([min(ages.values(), default=0.0), *stopped])
+            if rank in running:
+                age_by_rank[rank] = age + report_age_s
+    ages_of_stopped = [
+        age for rank, age in age_by_rank.items() if running[rank].os_state == STOPPED
+    ]
+    # The signs of other ranks do not excuse a process that a signal has stopped.
+    return max([min(age_by_rank.values(), default=0.0), *ages_of_stopped])
 
 
 def stack_check_delay_s(group: Group, ranks: tuple[RankReport, ...]) -> float:
     """Return the seconds without a step after which stacks are checked."""
     if group.spec.timeouts.deadlock_s != "auto":
         return group.spec.timeouts.deadlock_s
-    usual = max((r.step_seconds for r in ranks if r.step_seconds is not None), default=0.0)
-    return max(SUSPICIOUS_S, SUSPICIOUS_STEPS * usual)
+    step_s = max((r.step_seconds for r in ranks if r.step_seconds is not None), default=0.0)
+    return max(SUSPICIOUS_S, SUSPICIOUS_STEPS * step_s)
 
 
 def can_unstage(group: Group, ranks: tuple[RankReport, ...]) -> bool:
@@ -172,13 +190,14 @@ def can_unstage(group: Group, ranks: tuple[RankReport, ...]) -> bool:
     return all(rank.restored_at or rank.first_step_at or rank.ended_at for rank in ranks)
 
 
-def _limit(group: Group, rank: RankReport) -> tuple[float, str]:
+def _choose_silence_limit(group: Group, rank: RankReport) -> tuple[float, str]:
     """Return the seconds that a rank may go without a step in its phase, and the setting's name."""
-    start = (group.spec.timeouts.start_s, "timeouts.start_s")
+    start_limit = (group.spec.timeouts.start_s, "timeouts.start_s")
     # The first step compiles and warms up.
     if rank.step is None or rank.phase in (RankPhase.START, RankPhase.RESTORE):
-        return start
+        return start_limit
     hang_s = group.spec.timeouts.hang_s
     auto_s = max(HANG_S, HANG_FACTOR * group.progress.longest_pause)
-    between_steps = (auto_s if hang_s == "auto" else hang_s, "timeouts.hang_s")
-    return max(start, between_steps) if rank.phase in ANNOUNCED else between_steps
+    step_limit = (auto_s if hang_s == "auto" else hang_s, "timeouts.hang_s")
+    # A compilation, an evaluation or a save that the script has announced gets the longer one.
+    return max(start_limit, step_limit) if rank.phase in ANNOUNCED else step_limit

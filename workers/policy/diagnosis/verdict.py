@@ -74,7 +74,8 @@ DRILL_EXIT_CODE = int(signals.SIGRTMIN) + 1
 # Signals that come from outside. A process causes all others itself.
 KILLS = (signals.SIGKILL, signals.SIGTERM, signals.SIGINT, signals.SIGHUP)
 # A shell exits with 128 + n if signal n killed its command.
-_BY_SHELL = {128 + n: signals.Signals(n).name for n in (4, 6, 7, 8, 9, 11, 15)}
+_SHELL_SIGNAL_BASE = 128
+_BY_SHELL = {_SHELL_SIGNAL_BASE + n: signals.Signals(n).name for n in (4, 6, 7, 8, 9, 11, 15)}
 
 
 @dataclass(frozen=True)
@@ -101,8 +102,10 @@ class FailureVerdict:
         """Whether a drill ended the rank, or a kill that was not for lack of memory."""
         if self.drill is not None:
             return True
-        sent = self.signal if self.signal is not None else (self.exit_code or 0) - 128
-        return self.kind == FailureClass.INFRASTRUCTURE and sent in KILLS
+        signal = self.signal
+        if signal is None:  # a shell reports the signal in its exit code
+            signal = (self.exit_code or 0) - _SHELL_SIGNAL_BASE
+        return self.kind == FailureClass.INFRASTRUCTURE and signal in KILLS
 
 
 def has_failed(rank: RankReport) -> bool:
@@ -118,34 +121,42 @@ def is_secondary_failure(rank: RankReport) -> bool:
     """Return whether the rank failed only because it lost a peer."""
     if not has_failed(rank):
         return False
-    gpu_error = _gpu_error(rank)
+    gpu_error = _find_relevant_gpu_error(rank)
     if gpu_error is not None:
         if gpu_error.fault in gpu_faults.WAITED:
             return True
-        is_vague = gpu_error.fault >= GpuFault.SYSTEM
-        return is_vague and any(words in _gpu_messages(rank) for words in SECONDARY)
-    if _only_signal(rank):
+        return _is_vague(gpu_error) and any(words in _gpu_messages(rank) for words in SECONDARY)
+    if _is_ended_by_signal(rank):  # some libraries abort the process when they lose a peer
         abort_texts = (ABORTED_BY_GLOO, *LOST_PEER_ABORTS)
         return rank.signal == signals.SIGABRT and _has_printed(rank, abort_texts)
     if not _mentions_any(rank, SECONDARY):
         return False
+    # With roles, a similar error may pass on a mistake of the script that another rank has hit.
     is_remote = rank.role and _mentions_any(rank, REMOTE_OPERATION)
     return not (is_remote and _mentions_any(rank, REMOTE_USER_ERRORS))
 
 
 def judge_failure(ranks: Sequence[RankReport]) -> FailureVerdict | None:
-    """Return the verdict on one generation, or None if no rank failed."""
+    """Return the verdict on one generation, or None if no rank failed.
+
+    It blames the earliest failure, but prefers those that cannot have followed from another.
+    """
     failures = sorted(
-        (r for r in ranks if has_failed(r)),
-        key=lambda r: (is_secondary_failure(r), _is_ambiguous(r), r.ended_at or 0.0, r.rank),
+        (rank for rank in ranks if has_failed(rank)),
+        key=lambda rank: (
+            is_secondary_failure(rank),
+            _is_ambiguous(rank),
+            rank.ended_at or 0.0,
+            rank.rank,
+        ),
     )
     if not failures:
         return None
     first = failures[0]
-    left_early = [r for r in ranks if r.exit_code == 0 and not r.signaled_by_us]
-    if is_secondary_failure(first) and left_early:
-        early = min(left_early, key=lambda r: r.ended_at or 0.0)
-        return _early_exit(early, first)
+    left_early = [rank for rank in ranks if rank.exit_code == 0 and not rank.signaled_by_us]
+    if is_secondary_failure(first) and left_early:  # the lost peer has simply exited
+        early = min(left_early, key=lambda rank: rank.ended_at or 0.0)
+        return _judge_early_exit(early, first)
     if first.launcher_lost:
         evidence = f"the launcher on node {first.place.label} exited, which ended its ranks"
         signature = f"launcher_lost {first.node_index}"
@@ -157,14 +168,17 @@ def judge_failure(ranks: Sequence[RankReport]) -> FailureVerdict | None:
             signature=signature,
             at=first.ended_at or 0.0,
         )
-    gpu_error = _gpu_error(first)
+    gpu_error = _find_relevant_gpu_error(first)
     if gpu_error is not None:
         return _judge_gpu_error(first, gpu_error)
-    return _judge_signal(first) if _only_signal(first) else _judge_exit(first)
+    return _judge_signal(first) if _is_ended_by_signal(first) else _judge_exit(first)
 
 
 def has_only_secondary_failures(ranks: Sequence[RankReport]) -> bool:
-    """Return whether the real cause may still appear in one of the running ranks."""
+    """Return whether all failures so far are lost peers, so that the real cause may still appear.
+
+    It may appear in a rank that still runs, unless one has exited with code 0, which explains them.
+    """
     failures = [r for r in ranks if has_failed(r)]
     running = [r for r in ranks if r.exit_code is None and r.signal is None]
     return (
@@ -178,11 +192,12 @@ def has_only_secondary_failures(ranks: Sequence[RankReport]) -> bool:
 def judge_success(
     ranks: Sequence[RankReport], steps: int | None, missing: Sequence[str], now: float
 ) -> FailureVerdict | None:
-    """Check ``success`` after all ranks exited with code 0.
+    """Return a verdict if ranks that all exited with code 0 have not met the job's ``success``.
 
-    ``steps``: required of each rank; ``missing``: files that no node has.
+    ``steps`` is the step that each rank must reach, and ``missing`` are the files that no node has.
+    Returns None if the job is complete.
     """
-    behind = [r for r in ranks if steps is not None and max(r.step or 0, r.restored or 0) < steps]
+    behind = [rank for rank in ranks if steps is not None and _find_reached_step(rank) < steps]
     if not behind and not missing:
         return None
     problems = []
@@ -192,7 +207,7 @@ def judge_success(
         first = behind[0]
         blamed = first.rank
         tail = first.tail
-        reached = max(first.step or 0, first.restored or 0)
+        reached = _find_reached_step(first)
         problems.append(f"rank {blamed} only reached step {reached} of success.steps = {steps}")
         if first.counted:
             problems.append(
@@ -215,6 +230,10 @@ def judge_success(
     )
 
 
+def _find_reached_step(rank: RankReport) -> int:
+    return max(rank.step or 0, rank.restored or 0)
+
+
 def judge_unseen_files(files: Sequence[str], now: float) -> FailureVerdict:
     """Return the verdict for a node that does not report whether it has the files.
 
@@ -229,7 +248,8 @@ def judge_unseen_files(files: Sequence[str], now: float) -> FailureVerdict:
     )
 
 
-def _early_exit(early: RankReport, victim: RankReport) -> FailureVerdict:
+def _judge_early_exit(early: RankReport, victim: RankReport) -> FailureVerdict:
+    """Blame a rank that exited with code 0 while ``victim`` still needed it."""
     where = f"at step {early.step}" if early.step else "before its first step"
     at = early.ended_at or 0.0
     return FailureVerdict(
@@ -244,10 +264,11 @@ def _early_exit(early: RankReport, victim: RankReport) -> FailureVerdict:
     )
 
 
-def _only_signal(rank: RankReport) -> bool:
-    """Return whether a signal explains the rank's end.
+def _is_ended_by_signal(rank: RankReport) -> bool:
+    """Return whether a signal is the reason for the rank's end.
 
-    A crash that follows an exception does not.
+    If the script has raised an exception before, that is the reason, and a crash only followed it.
+    But a kill, a drill or an abort after a lost peer counts even then.
     """
     from_outside = (
         rank.signal in KILLS or rank.drill is not None or _has_printed(rank, LOST_PEER_ABORTS)
@@ -255,13 +276,19 @@ def _only_signal(rank: RankReport) -> bool:
     return rank.signal is not None and (rank.error is None or from_outside)
 
 
-def _gpu_error(rank: RankReport) -> GpuFaultMatch | None:
+def _find_relevant_gpu_error(rank: RankReport) -> GpuFaultMatch | None:
+    """Return the rank's GPU error, unless a kill or a clearer message explains its failure."""
     gpu_error = None if rank.signal in KILLS else find_gpu_fault(rank)
-    clearer = (*ADDRESS_IN_USE, *OUT_OF_MEMORY_WORDS, *DISK_FULL_WORDS)
-    is_vague = gpu_error is not None and gpu_error.fault >= GpuFault.SYSTEM
-    if is_vague and rank.error and _message_has(rank, clearer):
+    clearer_texts = (*ADDRESS_IN_USE, *OUT_OF_MEMORY_WORDS, *DISK_FULL_WORDS)
+    is_vague = gpu_error is not None and _is_vague(gpu_error)
+    if is_vague and rank.error and _message_has_any(rank, clearer_texts):
         return None
     return gpu_error
+
+
+def _is_vague(gpu_error: GpuFaultMatch) -> bool:
+    """Return whether the error names no specific cause. ``GpuFault`` lists those last."""
+    return gpu_error.fault >= GpuFault.SYSTEM
 
 
 def _is_ambiguous(rank: RankReport) -> bool:
@@ -269,17 +296,18 @@ def _is_ambiguous(rank: RankReport) -> bool:
 
     NCCL reports some lost peers as system errors.
     """
-    gpu_error = _gpu_error(rank)
-    return gpu_error is not None and gpu_error.fault >= GpuFault.SYSTEM
+    gpu_error = _find_relevant_gpu_error(rank)
+    return gpu_error is not None and _is_vague(gpu_error)
 
 
 def _judge_gpu_error(rank: RankReport, gpu_error: GpuFaultMatch) -> FailureVerdict:
+    """Return the verdict on a rank that has failed with an error of its GPU or of NCCL."""
     fault = GpuFault.LOST_PEER if is_secondary_failure(rank) else gpu_error.fault
     kind, cause, _ = gpu_faults.MEANINGS[fault]
     evidence = gpu_faults.describe_gpu_fault(rank, gpu_error)
     excerpt = gpu_faults.extract_excerpt(rank, gpu_error)
-    # Kernels run behind the script, so one error shows at changing places. Running out of memory
-    # does not.
+    # Kernels run asynchronously, so the same error shows up at changing lines of the script. Only
+    # for a lack of memory is the line reliable enough for the signature.
     signature = gpu_error.text
     if rank.error and gpu_error.fault is GpuFault.MEMORY:
         signature = f"{rank.error.type} at {rank.error.place}"
@@ -297,21 +325,24 @@ def _judge_gpu_error(rank: RankReport, gpu_error: GpuFaultMatch) -> FailureVerdi
 
 
 def _judge_signal(rank: RankReport) -> FailureVerdict:
+    """Return the verdict on a rank that a signal has killed, maybe for lack of memory."""
     assert rank.signal is not None
     is_named = rank.signal in set(signals.Signals)
     name = signals.Signals(rank.signal).name if is_named else f"signal {rank.signal}"
-    # A crash of the program may hit any rank.
-    who = f" rank {rank.rank}" if rank.signal in KILLS else ""
+    # The same crash may hit any rank, so only the signature of a kill includes the rank.
+    rank_suffix = f" rank {rank.rank}" if rank.signal in KILLS else ""
     kind = FailureClass.INFRASTRUCTURE
     cause = FailureCause.SIGNAL
-    signature = f"signal {name}{who}"
-    how = f", sent by drill {rank.drill}" if rank.drill else ""
+    signature = f"signal {name}{rank_suffix}"
+    detail = f", sent by drill {rank.drill}" if rank.drill else ""
     if rank.signal == signals.SIGKILL and rank.oom_killed is not None and rank.drill != "kill":
         kind = FailureClass.OUT_OF_MEMORY
         cause = FailureCause.OOM_KILLED
         signature = "oom_killed"
-        how = f": {rank.oom_killed}" + (f" (drill {rank.drill})" if rank.drill else "")
-    evidence = f"rank {rank.rank} was killed by {name}{how}"
+        detail = f": {rank.oom_killed}"
+        if rank.drill:
+            detail += f" (drill {rank.drill})"
+    evidence = f"rank {rank.rank} was killed by {name}{detail}"
     at = rank.ended_at or 0.0
     return FailureVerdict(
         kind,
@@ -327,6 +358,7 @@ def _judge_signal(rank: RankReport) -> FailureVerdict:
 
 
 def _judge_exit(rank: RankReport) -> FailureVerdict:
+    """Return the verdict on a rank that has ended with an exception or an exit code."""
     at = rank.ended_at or 0.0
     if rank.drill is not None and rank.exit_code == DRILL_EXIT_CODE:
         evidence = (
@@ -344,16 +376,15 @@ def _judge_exit(rank: RankReport) -> FailureVerdict:
             drill=rank.drill,
         )
     error = rank.error
-    default_cause = FailureCause.EXCEPTION if error is not None else FailureCause.EXIT_CODE
     kind, cause, addition = _classify_exit(rank)
     if error is None:
-        by_shell = _BY_SHELL.get(rank.exit_code or 0)
-        killed = f": its command was killed by {by_shell}" if by_shell else ""
+        signal_name = _BY_SHELL.get(rank.exit_code or 0)
+        killed = f": its command was killed by {signal_name}" if signal_name else ""
         evidence = f"rank {rank.rank} exited with code {rank.exit_code}{killed}{addition}"
         signature = f"{cause or 'exit code'} {rank.exit_code} rank {rank.rank}"
         return FailureVerdict(
             kind,
-            cause or default_cause,
+            cause or FailureCause.EXIT_CODE,
             rank.rank,
             evidence,
             signature,
@@ -366,12 +397,12 @@ def _judge_exit(rank: RankReport) -> FailureVerdict:
     signature = f"{error.type} at {error.place}"
     return FailureVerdict(
         kind,
-        cause or default_cause,
+        cause or FailureCause.EXCEPTION,
         rank.rank,
         evidence,
         signature,
         at,
-        error.traceback[-8192:],
+        error.traceback[-gpu_faults.EXCERPT_CHARS :],
         rank.exit_code,
         rank.signal,
         drill,
@@ -379,16 +410,23 @@ def _judge_exit(rank: RankReport) -> FailureVerdict:
 
 
 def _classify_exit(rank: RankReport) -> tuple[FailureClass, FailureCause | None, str]:
-    """Return class, cause and addition to the evidence, by the first matching row of CLASSES."""
-    disk = rank.disk_full or "the error says so, but there is free space now"
+    """Return the failure's class, its cause, and text to add to the evidence.
+
+    The first row of CLASSES that applies decides. Without one, it is an error of the script. The
+    cause is None if the exception or the exit code itself is the cause.
+    """
+    disk_text = rank.disk_full or "the error says so, but there is free space now"
     for applies, kind, cause, addition in CLASSES:
         if applies(rank):
-            return kind, cause, addition.format(oom_killed=rank.oom_killed, disk=disk)
+            return kind, cause, addition.format(oom_killed=rank.oom_killed, disk=disk_text)
     return FailureClass.USER, None, ""
 
 
 def _mentions_any(rank: RankReport, words: Sequence[str]) -> bool:
-    """Search the rank's exception, or its last log lines if there is none."""
+    """Return whether the rank's exception or traceback has one of ``words``.
+
+    Without an exception, it searches the last log lines.
+    """
     text = rank.error.message + rank.error.traceback if rank.error else rank.tail
     return any(word in text for word in words)
 
@@ -401,19 +439,22 @@ def _gpu_messages(rank: RankReport) -> str:
     return rank.last_words + (rank.error.message if rank.error else "")
 
 
-def _type_is(rank: RankReport, names: Sequence[str]) -> bool:
+def _has_raised_any(rank: RankReport, names: Sequence[str]) -> bool:
+    """Return whether the rank's exception has one of these class names, in any module."""
     return rank.error is not None and rank.error.type.rsplit(".", 1)[-1] in names
 
 
-def _message_has(rank: RankReport, words: Sequence[str]) -> bool:
+def _message_has_any(rank: RankReport, words: Sequence[str]) -> bool:
+    """Like ``_mentions_any``, but it leaves out the traceback."""
     text = rank.error.message if rank.error else rank.tail
     return any(word in text for word in words)
 
 
 def _is_disk_full(rank: RankReport) -> bool:
-    if _message_has(rank, DISK_FULL_WORDS):
+    """Return whether the error says so, or a disk was full and may have caused this error."""
+    if _message_has_any(rank, DISK_FULL_WORDS):
         return True
-    return rank.disk_full is not None and not _type_is(rank, NEVER_DISK_FULL)
+    return rank.disk_full is not None and not _has_raised_any(rank, NEVER_DISK_FULL)
 
 
 # Classifies exceptions and exit codes; the first row that applies counts. Columns: condition,
@@ -438,9 +479,9 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, FailureCause | 
         None,
         f"; {UNPROTECTED}",
     ),
-    (lambda r: _type_is(r, OUT_OF_MEMORY_TYPES), FailureClass.OUT_OF_MEMORY, None, ""),
+    (lambda r: _has_raised_any(r, OUT_OF_MEMORY_TYPES), FailureClass.OUT_OF_MEMORY, None, ""),
     (
-        lambda r: r.error is not None and _message_has(r, OUT_OF_MEMORY_WORDS),
+        lambda r: r.error is not None and _message_has_any(r, OUT_OF_MEMORY_WORDS),
         FailureClass.OUT_OF_MEMORY,
         None,
         "",
@@ -448,7 +489,10 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, FailureCause | 
     (
         lambda r: (
             r.oom_killed is not None
-            and (r.exit_code == 128 + signals.SIGKILL or _mentions_any(r, CHILD_KILLED))
+            and (
+                r.exit_code == _SHELL_SIGNAL_BASE + signals.SIGKILL
+                or _mentions_any(r, CHILD_KILLED)
+            )
         ),
         FailureClass.OUT_OF_MEMORY,
         FailureCause.OOM_KILLED,
@@ -456,13 +500,13 @@ CLASSES: tuple[tuple[Callable[[RankReport], bool], FailureClass, FailureCause | 
     ),
     (_is_disk_full, FailureClass.DISK_FULL, FailureCause.DISK_FULL, "; disk full: {disk}"),
     (
-        lambda r: _message_has(r, ADDRESS_IN_USE),
+        lambda r: _message_has_any(r, ADDRESS_IN_USE),
         FailureClass.INFRASTRUCTURE,
         None,
         " (the port is in use. If your script sets it, use another port, or 0 for any free one)",
     ),
     (
-        lambda r: _type_is(r, STALE_STATE_TYPES),
+        lambda r: _has_raised_any(r, STALE_STATE_TYPES),
         FailureClass.INFRASTRUCTURE,
         FailureCause.STALE_STATE,
         "",

@@ -1,4 +1,8 @@
-"""PURE: decides what follows when the weights become NaN, or the loss rises and stays high."""
+"""PURE: decides what follows when the weights become NaN, or the loss rises and stays high.
+
+Ranks check a sample of their weights. ``finite_step`` in a report is the last step with a valid
+sample, and ``nan_since`` the step since which the samples are NaN. ``nonfinite`` is about metrics.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ from workers.policy.model.observation import GroupObservation
 # For a script to restore its weights; learning-rate finders usually make 100 steps in all.
 PATIENCE_STEPS = 100
 PATIENCE_S = 600.0
-_WEIGHTS = "keepstep:weights"  # in ``Generation.nonfinite``
+_WEIGHTS_KEY = "keepstep:weights"  # in ``Generation.nonfinite``
 _MAY_RESTART = (CoordinatorState.TRAINING, CoordinatorState.FINISHING)
 # The group has chosen its next state, or its outcome.
 _HAS_CHOSEN = (
@@ -38,34 +42,40 @@ _HAS_CHOSEN = (
 
 @dataclass(frozen=True)
 class _NanFinding:
+    """Evidence that the training state is NaN, from ``step`` on."""
+
     step: int
     rank: int | None
     evidence: str
     lag: int = 0  # steps by which the weights may have been NaN earlier
 
 
-def handle_divergence(group: Group, seen: GroupObservation, now: float) -> Transition | None:
-    """Return what follows from new evidence.
+def handle_divergence(group: Group, observation: GroupObservation, now: float) -> Transition | None:
+    """React to NaN in the training state, or to a lasting rise of the loss.
 
-    None: there is none. A study's trial reports NaN as its result.
+    Returns None if there is nothing new to act on.
     """
-    abandoned = max((rollback.generation for rollback in group.protection.rollbacks), default=-1)
-    if group.generation.number <= abandoned or group.spec.trial or group.stage in _HAS_CHOSEN:
+    rolled_back_generation = max(
+        (rollback.generation for rollback in group.protection.rollbacks), default=-1
+    )
+    is_abandoned = group.generation.number <= rolled_back_generation
+    # A study's trial reports NaN as its result.
+    if is_abandoned or group.spec.trial or group.stage in _HAS_CHOSEN:
         return None
     ranks = [rank for rank in group.ranks if rank.generation == group.generation.number]
     nan = (
-        _find_in_samples(ranks)
-        or _find_in_checkpoint(group, ranks)
-        or _find_in_metrics(group, ranks)
+        _find_nan_in_samples(ranks)
+        or _find_nan_in_checkpoint(group, ranks)
+        or _find_nan_in_metrics(group, ranks)
     )
-    is_handled = group.log.nan_generation == group.generation.number
-    if nan and not is_handled and not _may_recover(group, ranks):
-        if _saves_good_state(group, seen, nan.step - nan.lag):
+    has_warned = group.log.nan_generation == group.generation.number
+    if nan and not has_warned and not _may_recover(group, ranks):
+        if _is_saving_good_state(group, observation, nan.step - nan.lag):
             return None
         return _handle_nan(group, nan, now)
-    for agent in seen.agents:
+    for agent in observation.agents:
         rise = agent.status.rise if agent.status else None
-        if not rise or rise.generation <= abandoned:
+        if not rise or rise.generation <= rolled_back_generation:
             continue
         is_new = (rise.generation, rise.good_step) > group.log.last_rise
         if is_new and not _had_alarm(group, rise):
@@ -74,11 +84,12 @@ def handle_divergence(group: Group, seen: GroupObservation, now: float) -> Trans
 
 
 def is_nan_in_doubt(group: Group, step: int) -> bool:
-    """Return whether a rollback may soon abandon ``step``.
+    """Return whether weights were NaN at ``step``, and a rollback may soon abandon that step.
 
-    Its checkpoint could only displace a good one.
+    A checkpoint of it could then only displace a good one.
     """
-    if group.log.nan_generation == group.generation.number or step == group.step_to_keep:
+    trains_on_with_nan = group.log.nan_generation == group.generation.number
+    if trains_on_with_nan or step == group.step_to_keep:
         return False
     return any(0 < rank.nan_since <= step for rank in group.ranks)
 
@@ -87,67 +98,78 @@ def _may_recover(group: Group, ranks: list[RankReport]) -> bool:
     """Return whether the weights are NaN, but the script may still restore them."""
     restart = group.spec.restart
     affected = [rank for rank in ranks if rank.nan_since]
+    # Waiting only serves to avoid a rollback. With these settings, we act at once.
     if not affected or restart.stop_on_nan or restart.divergence == "warn":
         return False
     if group.stage is not CoordinatorState.TRAINING:
         return False
     if any(rank.failed_at or has_failed(rank) for rank in ranks):
         return False
-    return not any(rank.ended_at or _has_lasted(group, rank) for rank in affected)
+    return not any(rank.ended_at or _has_nan_lasted_too_long(group, rank) for rank in affected)
 
 
-def _has_lasted(group: Group, rank: RankReport) -> bool:
-    steps = (rank.step or 0) - rank.nan_since
-    tries = count_rollbacks(group, FailureCause.NON_FINITE, rank.nan_since)
-    # NaN that makes the ranks hang would otherwise roll back forever.
-    if steps >= PATIENCE_STEPS or tries > 1:
+def _has_nan_lasted_too_long(group: Group, rank: RankReport) -> bool:
+    """Return whether to stop waiting for the script to restore the NaN weights of a rank."""
+    nan_steps = (rank.step or 0) - rank.nan_since
+    rollback_count = count_rollbacks(group, FailureCause.NON_FINITE, rank.nan_since)
+    # Without the second limit, NaN that makes the ranks hang would roll back forever.
+    if nan_steps >= PATIENCE_STEPS or rollback_count > 1:
         return True
-    # Time alone never ends a job.
-    return not tries and steps * (rank.step_seconds or 0.0) >= PATIENCE_S
+    # Time alone may cause the first rollback. It must not cause the next alarm, which ends the job.
+    nan_s = nan_steps * (rank.step_seconds or 0.0)
+    return not rollback_count and nan_s >= PATIENCE_S
 
 
 def _mention_nan(group: Group, ranks: list[RankReport], now: float) -> Group | None:
-    """Record one event per generation for NaN that causes no alarm so far."""
+    """Add one event per generation about NaN weights that have caused no alarm so far.
+
+    Returns None if there is nothing to add.
+    """
     rank = next((rank for rank in ranks if rank.nan_step), None)
-    is_handled = group.log.nan_generation == group.generation.number
-    if rank is None or _WEIGHTS in group.generation.nonfinite or is_handled:
+    has_warned = group.log.nan_generation == group.generation.number
+    is_mentioned = _WEIGHTS_KEY in group.generation.nonfinite
+    if rank is None or is_mentioned or has_warned:
         return None
     if rank.nan_since:
         result = f"The script has up to {PATIENCE_STEPS} steps to restore them"
     else:
         result = "The script has restored them"
     text = f"the weights of rank {rank.rank} were NaN at step {rank.nan_step}. {result}"
-    group = group.with_generation(nonfinite=(*group.generation.nonfinite, _WEIGHTS))
+    group = group.with_generation(nonfinite=(*group.generation.nonfinite, _WEIGHTS_KEY))
     return group.with_event(now, Reason.NON_FINITE, text, rank.rank)
 
 
-def _saves_good_state(group: Group, seen: GroupObservation, bad_step: int) -> bool:
+def _is_saving_good_state(group: Group, observation: GroupObservation, bad_step: int) -> bool:
     """Return whether stopping the ranks now would cut short a save that the rollback needs."""
     if group.stage is not CoordinatorState.TRAINING:
         return False
     if any(rank.ended_at or rank.failed_at for rank in group.ranks):
         return False
-    return any(isinstance(task, SaveCheckpoint) and task.step < bad_step for task in seen.tasks)
+    return any(
+        isinstance(task, SaveCheckpoint) and task.step < bad_step for task in observation.tasks
+    )
 
 
-def _find_in_samples(ranks: list[RankReport]) -> _NanFinding | None:
+def _find_nan_in_samples(ranks: list[RankReport]) -> _NanFinding | None:
+    """Return a finding for the rank whose sampled weights have been NaN the longest, or None."""
     affected = [rank for rank in ranks if rank.nan_since]
     first = min(affected, key=lambda rank: rank.nan_since, default=None)
     if first is None:
         return None
-    earliest = (first.finite_step or first.restored or 0) + 1
+    first_unchecked_step = (first.finite_step or first.restored or 0) + 1
     step = first.nan_since
-    if earliest < step:
-        when = f"became NaN in one of the steps {earliest} to {step}"
+    if first_unchecked_step < step:
+        when = f"became NaN in one of the steps {first_unchecked_step} to {step}"
     else:
         when = f"have been NaN since step {step}"
     return _NanFinding(step, first.rank, f"the weights of rank {first.rank} {when}")
 
 
-def _find_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
-    """Look for NaN in the newest checkpoint.
+def _find_nan_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
+    """Return a finding if the newest checkpoint of this generation is ruined by NaN, or None.
 
-    A large buffer may hold NaN on purpose, so a ruined checkpoint needs two of three more signs.
+    A large buffer may hold NaN on purpose, so that takes two of three further signs: no sample has
+    cleared the weights, an earlier checkpoint was clean, or the metrics are NaN too.
     """
     if not group.stored.checkpoints:
         return None
@@ -157,10 +179,10 @@ def _find_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | 
     if not newest.ruined or newest.generation != group.generation.number:
         return None
     is_unsampled = all((rank.finite_step or 0) < newest.step for rank in ranks)
-    # The samples saw the NaN come and go.
+    # If the samples saw NaN and then valid weights again, the script has recovered.
     if not is_unsampled and any(rank.nan_step for rank in ranks):
         return None
-    # Lost reports may have cleared older NaN.
+    # Without rank reports, look back only one checkpoint: lost reports may have cleared older NaN.
     compared = group.stored.checkpoints if ranks else group.stored.checkpoints[-2:]
     was_clean = any(not checkpoint.ruined for checkpoint in compared)
     signs = [is_unsampled, was_clean, not newest.finite]
@@ -170,11 +192,11 @@ def _find_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFinding | 
     return _NanFinding(newest.step, rank=None, evidence=evidence)
 
 
-def _find_in_metrics(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
-    """Look for NaN in the metrics.
+def _find_nan_in_metrics(group: Group, ranks: list[RankReport]) -> _NanFinding | None:
+    """Return a finding if metrics have turned NaN or infinite and that matters, or None.
 
-    They count if the job says so, or if the script fails after they have turned NaN, and no sample
-    clears its weights.
+    It matters if the job has ``stop_on_nan``. It also does if the script fails afterward, and no
+    sample has shown that its weights are valid.
     """
     affected = [rank for rank in ranks if rank.nonfinite_since]
     first = min(affected, key=lambda rank: rank.nonfinite_since or 0, default=None)
@@ -191,15 +213,17 @@ def _find_in_metrics(group: Group, ranks: list[RankReport]) -> _NanFinding | Non
         f"rank {first.rank} has reported NaN or infinite values of {names} since step "
         f"{first.nonfinite_since}"
     )
-    # A loss comes from the weights of the step before.
+    # A loss is computed from the weights of the step before, so these were NaN one step earlier.
     return _NanFinding(first.nonfinite_since, first.rank, evidence, lag=1)
 
 
 def _has_snapshots(group: Group) -> bool:
+    """Return whether some rank has called ``run.restore``, and still takes snapshots."""
     return any(rank.restored_at and not rank.has_stepped_down for rank in group.ranks)
 
 
 def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Transition:
+    """Act on NaN in the state: only warn if the job says so, else roll back once, then fail."""
     verdict = FailureVerdict(
         FailureClass.USER,
         FailureCause.NON_FINITE,
@@ -214,9 +238,9 @@ def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Transition:
         group = keep_good_checkpoint(group, good_step)
         text = f"{nan.evidence}. The job goes on, because it has `restart.divergence: warn`"
         return group.with_event(now, EventReason.DIVERGED, text, nan.rank)
-    # The repeated steps make up for a missed checkpoint.
+    # If a checkpoint was skipped because of the NaN, the repeated steps will make up for it.
     group = replace(group, checkpointing=replace(group.checkpointing, missed=False))
-    if group.stage not in _MAY_RESTART:
+    if group.stage not in _MAY_RESTART:  # the ranks are being stopped anyway
         text = f"{nan.evidence}. The next start goes back to an earlier checkpoint"
         group = group.with_event(now, EventReason.DIVERGED, text, nan.rank)
         return abandon_states(group, verdict.cause, good_step, nan.step)
@@ -242,11 +266,12 @@ def _had_alarm(group: Group, rise: LossRise) -> bool:
 
     Only a job with snapshots remembers the alarms of earlier attempts.
     """
-    is_known = any(step >= rise.good_step - NEAR_STEPS for step in group.protection.good_steps)
-    return rise.is_from_history and (is_known or not _has_snapshots(group))
+    is_remembered = any(step >= rise.good_step - NEAR_STEPS for step in group.protection.good_steps)
+    return rise.is_from_history and (is_remembered or not _has_snapshots(group))
 
 
 def _handle_rise(group: Group, rise: LossRise, now: float) -> Transition:
+    """Act on a loss that has risen and stays high: roll back once if the job says so, or warn."""
     group = group.with_log(last_rise=(rise.generation, max(rise.bad_step, rise.good_step)))
     evidence = (
         f"`{rise.metric}` rose from {rise.old:.4g} to {rise.new:.4g} after step {rise.good_step}, "

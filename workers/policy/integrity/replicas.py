@@ -1,5 +1,8 @@
 """PURE: compares the digests of the ranks' replicas, and decides what follows from a difference.
 
+A replica is a rank's copy of the state that should be equal on all ranks, such as DDP's weights.
+A checkpoint stores it only once. With separate replicas, each rank saves its own copy instead.
+
     digests differ -> its snapshots are barred -> NameDifference
         -> if it is an accident: roll back once
         -> if it is the script: SeparateReplicas, and train on
@@ -73,33 +76,38 @@ SEPARATING_S = 60.0
 def judge_digests(
     digests: RanksByDigest, ranks_per_node: int, may_repair: bool
 ) -> ReplicaDifference | None:
-    """Return how the replicas of one step differ. None if they agree, or cannot be compared."""
-    by_value: dict[int, list[int]] = defaultdict(list)
+    """Return how the replicas of one step differ, and what to do about it.
+
+    Returns None if they agree, or cannot be compared. Only a difference that looks like an accident
+    gets a rollback, and only if ``may_repair``.
+    """
+    ranks_by_value: dict[int, list[int]] = defaultdict(list)
     for digest, ranks in digests.items():
-        by_value[digest.value] += ranks
-    if len(by_value) == 1 or len({digest.fingerprinted for digest in digests}) > 1:
+        ranks_by_value[digest.value] += ranks
+    are_comparable = len({digest.fingerprinted for digest in digests}) <= 1
+    if len(ranks_by_value) == 1 or not are_comparable:
         return None
-    usual, *others = sorted(by_value.values(), key=lambda ranks: (-len(ranks), min(ranks)))
-    outliers = [rank for ranks in others for rank in ranks]
-    has_majority = len(usual) > len(outliers)
+    largest_first = sorted(ranks_by_value.values(), key=lambda ranks: (-len(ranks), min(ranks)))
+    usual_ranks, *other_sets = largest_first
+    outliers = [rank for ranks in other_sets for rank in ranks]
+    has_majority = len(usual_ranks) > len(outliers)
     first = next(iter(digests))
+    are_separate = first.separate_from is not None
     occasions = {digest.occasion for digest in digests}
     difference = ReplicaDifference(
-        first.generation, first.step, (min(usual), min(outliers)), ReplicaRemedy.SEPARATE
+        first.generation, first.step, (min(usual_ranks), min(outliers)), ReplicaRemedy.SEPARATE
     )
-    if DigestOccasion.EDITED in occasions:
-        if first.separate_from is not None:
-            return None
-        return replace(difference, remedy=ReplicaRemedy.SKIP_STEP)
-    if occasions == {DigestOccasion.LOCAL_STEPS}:
+    if DigestOccasion.EDITED in occasions:  # the script has changed weights after the step
+        return None if are_separate else replace(difference, remedy=ReplicaRemedy.SKIP_STEP)
+    if occasions == {DigestOccasion.LOCAL_STEPS}:  # they differ on purpose, as in local SGD
         return difference
     if DigestOccasion.FIRST_STEPS in occasions:
         return replace(difference, why_script="They differ from the first steps")
-    if not may_repair or first.separate_from is not None:
+    if not may_repair or are_separate:
         return replace(difference, why_script="They differ again after a restart")
-    if len(others) > 1 and not has_majority:
+    if len(other_sets) > 1 and not has_majority:
         return replace(difference, why_script="Most ranks differ")
-    # A restart from memory spreads an error over its node.
+    # A restart from memory spreads an error over its node, so several outliers may have one cause.
     is_one_node = len({rank // ranks_per_node for rank in outliers}) == 1
     return replace(
         difference,
@@ -109,49 +117,67 @@ def judge_digests(
 
 
 def compare_replicas(
-    group: Group, seen: GroupObservation, now: float
+    group: Group, observation: GroupObservation, now: float
 ) -> tuple[Group, tuple[NameDifference, ...]]:
-    """Follow the digests that the agents report. Return also the task to start."""
-    for result in seen.results:
+    """Compare the digests that the agents report, and record a difference in the group.
+
+    Also returns the task that finds the differing arrays, if it must be started.
+    """
+    for result in observation.results:
         if isinstance(result, DifferenceNamed):
-            group = _announce(group, result.arrays, now)
-    known = group.replicas.difference
-    if (
-        known
-        and known.evidence
-        and any(rank.generation > known.generation and rank.restored_at for rank in group.ranks)
-    ):
+            group = _report_difference(group, result.arrays, now)
+    if _is_difference_over(group):
         group = group.with_replicas(difference=None)
-    by_step = _collect_digests(group, seen)
-    for step, digests in _choose_comparable(group, seen, by_step):
-        if not group.replicas.compares(step):
-            continue
-        per_node = group.spec.resources.processes_per_node
-        difference = judge_digests(digests, per_node, _may_repair(group))
-        if not difference:
-            continue
-        group = group.with_replicas(difference=replace(difference, found_at=now))
-        # The ranks restart anyway.
-        is_stopping = group.stage is CoordinatorState.STOPPING
-        if difference.remedy is ReplicaRemedy.ROLL_BACK and is_stopping:
-            group = abandon_states(group, FailureCause.REPLICAS_DIFFER, step - 1, step)
+    by_step = _collect_digests(group, observation)
+    for step, digests in _choose_comparable(group, observation, by_step):
+        if group.replicas.compares(step):
+            group = _compare_step(group, step, digests, now)
     difference = group.replicas.difference
     if difference is None:
         return group, ()
     if difference.separate_from is None and not difference.stage_is_unsaved:
         group = group.with_replicas(difference=_follow_separation(group, difference, by_step, now))
     task = NameDifference(difference.step, difference.ranks)
-    if difference.evidence or task in seen.tasks:
+    is_named = bool(difference.evidence)
+    if is_named or task in observation.tasks:
         return group, ()
     return group, (task,)
 
 
+def _is_difference_over(group: Group) -> bool:
+    """Return whether the known difference is reported, and a later generation has restored."""
+    difference = group.replicas.difference
+    if difference is None or not difference.evidence:
+        return False
+    return any(rank.generation > difference.generation and rank.restored_at for rank in group.ranks)
+
+
+def _compare_step(group: Group, step: int, digests: RanksByDigest, now: float) -> Group:
+    """Record the difference between the digests of one step, if there is one."""
+    ranks_per_node = group.spec.resources.processes_per_node
+    difference = judge_digests(digests, ranks_per_node, _may_repair(group))
+    if not difference:
+        return group
+    group = group.with_replicas(difference=replace(difference, found_at=now))
+    # If the ranks restart anyway, it is enough to keep them from restoring the bad state.
+    is_stopping = group.stage is CoordinatorState.STOPPING
+    if difference.remedy is ReplicaRemedy.ROLL_BACK and is_stopping:
+        return abandon_states(
+            group, FailureCause.REPLICAS_DIFFER, good_step=step - 1, bad_step=step
+        )
+    return group
+
+
 def _collect_digests(
-    group: Group, seen: GroupObservation, of_samples: bool = False
+    group: Group, observation: GroupObservation, of_samples: bool = False
 ) -> Mapping[int, RanksByDigest]:
+    """Return by step the digests of the generation whose state the nodes hold.
+
+    With ``of_samples``, these are the digests of small samples, which ordinary snapshots have too.
+    """
     by_step: dict[int, dict[ReplicaDigest, list[int]]] = defaultdict(dict)
-    generation = _find_generation(group, seen)
-    statuses = [agent.status for agent in list_state_holders(group, seen) if agent.status]
+    generation = _find_held_generation(group, observation)
+    statuses = [agent.status for agent in list_state_holders(group, observation) if agent.status]
     for status in statuses:
         reported = status.replica_samples if of_samples else status.replicas
         for digest, ranks in reported:
@@ -160,16 +186,19 @@ def _collect_digests(
     return by_step
 
 
-def _find_generation(group: Group, seen: GroupObservation) -> int | None:
+def _find_held_generation(group: Group, observation: GroupObservation) -> int | None:
     """Return the generation whose state the nodes hold, maybe of a lost attempt.
 
     None if it is unknown or abandoned.
     """
     generation = group.generation.number
-    if group.restore is None and has_inherited(group, seen):
-        if not are_all_ranks_stopped(seen) or drop_stale_snapshots(group, seen):
+    if group.restore is None and has_inherited(
+        group, observation
+    ):  # this attempt has not launched yet
+        # The nodes may still have snapshots of different histories.
+        if not are_all_ranks_stopped(observation) or drop_stale_snapshots(group, observation):
             return None
-        _, generation = max(lineage.generation for lineage in list_lineages(seen))
+        _, generation = max(lineage.generation for lineage in list_lineages(observation))
     rollbacks = group.protection.rollbacks
     if rollbacks and generation <= rollbacks[-1].generation:
         return None
@@ -177,110 +206,132 @@ def _find_generation(group: Group, seen: GroupObservation) -> int | None:
 
 
 def _choose_comparable(
-    group: Group, seen: GroupObservation, by_step: Mapping[int, RanksByDigest]
+    group: Group, observation: GroupObservation, by_step: Mapping[int, RanksByDigest]
 ) -> list[tuple[int, RanksByDigest]]:
-    """Return the steps that all ranks have digested.
+    """Return the steps to compare now, each with its digests.
 
-    After the ranks have stopped, nothing more comes, so parts and samples count too.
+    While ranks run, those are the steps that all of them have digested. Once they have stopped, no
+    more digests come. Then unsaved steps count too if only some ranks, or only samples, cover them.
     """
-    complete = {step: digests for step, digests in by_step.items() if _is_complete(group, digests)}
-    present = (
+    complete = {
+        step: digests for step, digests in by_step.items() if _covers_all_ranks(group, digests)
+    }
+    comparable = sorted(complete.items())
+    responding = (
         agent.status
-        for agent in seen.agents
+        for agent in observation.agents
         if agent.status and agent.missing_since is None and not agent.node_lost
     )
-    if _has_separate(by_step) or not all(status.stopped or status.stuck for status in present):
-        return sorted(complete.items())
-    samples = _collect_digests(group, seen, of_samples=True)
-    comparable = sorted(complete.items())
+    have_ranks_stopped = all(status.stopped or status.stuck for status in responding)
+    if _has_separate_replicas(by_step) or not have_ranks_stopped:
+        return comparable
+    samples = _collect_digests(group, observation, of_samples=True)
     for step, digests in sorted(by_step.items()) + sorted(samples.items()):
         if step not in complete and step > _stored_step(group):
             comparable.append((step, digests))
     return comparable
 
 
-def _is_complete(group: Group, digests: RanksByDigest) -> bool:
+def _covers_all_ranks(group: Group, digests: RanksByDigest) -> bool:
     return sum(map(len, digests.values())) >= group.spec.world_size
 
 
-def _has_separate(by_step: Mapping[int, RanksByDigest]) -> bool:
+def _has_separate_replicas(by_step: Mapping[int, RanksByDigest]) -> bool:
+    """Return whether some rank has begun to save its whole replica in each snapshot."""
     return any(
         digest.separate_from is not None for digests in by_step.values() for digest in digests
     )
 
 
-def is_uncompared(group: Group, seen: GroupObservation, step: int) -> bool:
-    """Return whether a checkpoint stores replicas once, though not all ranks have digested them."""
-    by_step = _collect_digests(group, seen)
-    statuses = [agent.status for agent in list_state_holders(group, seen) if agent.status]
-    is_unknown = (
+def is_uncompared(group: Group, observation: GroupObservation, step: int) -> bool:
+    """Return whether the state of ``step`` uses one replica for all, without a full comparison.
+
+    That happens only after the ranks have ended. While they train, each digests the step it pins.
+    """
+    by_step = _collect_digests(group, observation)
+    statuses = [agent.status for agent in list_state_holders(group, observation) if agent.status]
+    # Digests show that the job has replicas at all. A copy holder has only those of samples, which
+    # come from sketches. Without these, we cannot tell.
+    has_digests = any(status.replicas or status.replica_samples for status in statuses)
+    may_have_replicas = has_digests or (
         group.membership.needs_copy
         and group.spec.world_size > 1
         and not any(status.sketches for status in statuses)
     )
-    # A holder has only the samples.
-    has_digests = any(status.replicas or status.replica_samples for status in statuses)
-    if not (is_unknown or has_digests) or group.stage is CoordinatorState.TRAINING:
+    if not may_have_replicas or group.stage is CoordinatorState.TRAINING:
         return False
-    return not (_has_separate(by_step) or _is_complete(group, by_step.get(step, {})))
+    return not (_has_separate_replicas(by_step) or _covers_all_ranks(group, by_step.get(step, {})))
 
 
-def note_uncompared(group: Group, seen: GroupObservation, restore: RestoreOrder) -> Group:
+def note_uncompared(group: Group, observation: GroupObservation, restore: RestoreOrder) -> Group:
     """Remember whether ranks restore arrays of other ranks without a full comparison.
 
-    No later digest could show that these differed.
+    That makes their replicas equal, so no later digest could show that they differed.
     """
-    stored = _stored_step(group)
-    is_shared = restore.source is Source.PEER or group.spec.resources.processes_per_node > 1
-    is_new = restore.source in (Source.MEMORY, Source.PEER) and restore.step > stored
-    # A start that failed may have noted it.
+    stored_step = _stored_step(group)
+    # The ranks of a node each store only a part of the replica, and restore from all parts.
+    mixes_ranks = restore.source is Source.PEER or group.spec.resources.processes_per_node > 1
+    is_unsaved = restore.source in (Source.MEMORY, Source.PEER) and restore.step > stored_step
+    # An earlier start of this recovery may have noted it, and then failed.
     was_noted = not group.generation.training and group.replicas.uncompared_after is not None
-    may_hide = is_new and (was_noted or (is_shared and is_uncompared(group, seen, restore.step)))
-    return group.with_replicas(uncompared_after=stored if may_hide else None)
+    may_hide_difference = is_unsaved and (
+        was_noted or (mixes_ranks and is_uncompared(group, observation, restore.step))
+    )
+    return group.with_replicas(uncompared_after=stored_step if may_hide_difference else None)
 
 
 def _stored_step(group: Group) -> int:
+    """Return the step of the job's newest usable checkpoint, or 0."""
     return group.checkpoint_step or group.spec.committed_step
 
 
 def _may_repair(group: Group) -> bool:
-    """Return whether a checkpoint has shown that the last repair worked."""
-    repaired = [
+    """Return whether a rollback is worth trying for replicas that differ.
+
+    It is not if the script is known to cause that, or until a checkpoint shows that the last one
+    worked.
+    """
+    repaired_steps = [
         rollback.bad_step
         for rollback in group.protection.rollbacks
         if rollback.cause == FailureCause.REPLICAS_DIFFER
     ]
     if group.replicas.blames_script:
         return False
-    return not repaired or repaired[-1] <= _stored_step(group)
+    return not repaired_steps or repaired_steps[-1] <= _stored_step(group)
 
 
 def _follow_separation(
     group: Group, difference: ReplicaDifference, by_step: Mapping[int, RanksByDigest], now: float
 ) -> ReplicaDifference:
-    """Add the step from which all ranks save their whole replica.
+    """Add to the difference the step from which all ranks save their whole replica, once they do.
 
-    If they got the order just too late for their stage, note that instead.
+    A job may run several trainings, or stages. If the ranks got the order just too late for the
+    stage in which they differed, mark that stage as unsaved instead.
     """
-    oldest: dict[int, ReplicaDigest] = {}  # by rank
+    oldest_separate: dict[int, ReplicaDigest] = {}  # by rank
     for step in sorted(by_step, reverse=True):
         for digest, ranks in by_step[step].items():
             if digest.separate_from is not None:
-                oldest.update(dict.fromkeys(ranks, digest))
-    if len(oldest) < group.spec.world_size:
+                oldest_separate.update(dict.fromkeys(ranks, digest))
+    if len(oldest_separate) < group.spec.world_size:
         return difference
-    start = max(digest.stage_start for digest in oldest.values())
-    is_near = start <= difference.step + NEAR_STEPS
-    has_ended_soon = is_near or now < difference.found_at + SEPARATING_S
-    if start >= difference.step and has_ended_soon and _may_repeat(group, difference):
-        return replace(difference, stage_is_unsaved=True)
-    return replace(
-        difference, separate_from=max(digest.separate_from or 0 for digest in oldest.values())
+    stage_start = max(digest.stage_start for digest in oldest_separate.values())
+    is_later_stage = stage_start >= difference.step
+    has_ended_soon = (
+        stage_start <= difference.step + NEAR_STEPS or now < difference.found_at + SEPARATING_S
     )
+    if is_later_stage and has_ended_soon and _may_repeat(group, difference):
+        return replace(difference, stage_is_unsaved=True)
+    separate_from = max(digest.separate_from or 0 for digest in oldest_separate.values())
+    return replace(difference, separate_from=separate_from)
 
 
 def name_arrays(ours: Mapping[str, int], theirs: Mapping[str, int]) -> str:
-    """Say which arrays of two replicas differ. Empty if that is unknown."""
+    """Return a phrase such as " in model/weight" that names the arrays in which replicas differ.
+
+    The arguments are the two replicas' digests, by path. The phrase is empty if that is unknown.
+    """
     paths = [path for path in {**ours, **theirs} if ours.get(path) != theirs.get(path)]
     if not (ours and theirs and paths):
         return ""
@@ -289,14 +340,15 @@ def name_arrays(ours: Mapping[str, int], theirs: Mapping[str, int]) -> str:
     return f" in {paths[0]} and {len(paths) - 1} more of {len(ours)} entries"
 
 
-def _announce(group: Group, arrays: str, now: float) -> Group:
+def _report_difference(group: Group, arrays: str, now: float) -> Group:
+    """Tell the user about the difference, once. ``arrays`` is the phrase from ``name_arrays``."""
     difference = group.replicas.difference
     if difference is None or difference.evidence:
         return group
-    usual, outlier = difference.ranks
+    usual_rank, outlier_rank = difference.ranks
     evidence = (
-        f"at step {difference.step}, the replica of rank {outlier} differs from that of rank "
-        f"{usual}{arrays}"
+        f"at step {difference.step}, the replica of rank {outlier_rank} differs from that of rank "
+        f"{usual_rank}{arrays}"
     )
     group = group.with_replicas(difference=replace(difference, evidence=evidence))
     if difference.remedy is ReplicaRemedy.SKIP_STEP:
@@ -307,31 +359,40 @@ def _announce(group: Group, arrays: str, now: float) -> Group:
         return group.with_event(
             now, EventReason.REPLICAS_DIFFER, f"{evidence}. {ACCIDENT}", difference.outlier
         )
+    # Stay silent if the user was told before, or if the replicas differ on purpose.
     if group.replicas.blames_script or not difference.why_script:
         return group
-    agreed = "a state from before they differed"
-    if difference.separate_from != 0:  # otherwise an earlier attempt has kept that one
+    last_good_state = "a state from before they differed"
+    # If they were separate from the start, an earlier attempt has kept that checkpoint already.
+    if difference.separate_from != 0:
         group = keep_good_checkpoint(group, difference.step - 1)
-        stored = _stored_step(group)
-        agreed = f"the checkpoint of step {stored}, which KeepStep keeps" if stored else "the start"
+        stored_step = _stored_step(group)
+        last_good_state = (
+            f"the checkpoint of step {stored_step}, which KeepStep keeps"
+            if stored_step
+            else "the start"
+        )
     advice = SCRIPT.format(
-        why=difference.why_script, command=" ".join(group.spec.command)[:100], agreed=agreed
+        why=difference.why_script,
+        command=" ".join(group.spec.command)[:100],
+        agreed=last_good_state,
     )
     group = group.with_replicas(blames_script=True)
     return group.with_event(now, EventReason.REPLICAS_DIFFER, f"{evidence}. {advice}")
 
 
 def repair_replicas(group: Group, now: float) -> GroupDecision | None:
-    """Roll all ranks back after an accident, or to get a final checkpoint. None: no need.
+    """Roll all ranks back if their replicas differ and that calls for it. Otherwise return None.
 
-    The gradients of an accident have reached all ranks.
+    After an accident, the wrong gradients have reached all ranks. And a script that has ended
+    before its replicas were separate must repeat its last steps to get a checkpoint.
     """
     difference = group.replicas.difference
     if difference is None or difference.generation != group.generation.number:
         return None
     if difference.remedy is not ReplicaRemedy.ROLL_BACK and not _ends_unsaved(group, difference):
         return None
-    if not difference.evidence:
+    if not difference.evidence:  # wait for the names of the differing arrays
         return GroupDecision(group, (), "NamingDifference", now + REPEAT_S)
     verdict = FailureVerdict(
         FailureClass.INFRASTRUCTURE,
@@ -345,11 +406,14 @@ def repair_replicas(group: Group, now: float) -> GroupDecision | None:
         verdict = FailureVerdict(
             FailureClass.USER, FailureCause.REPLICAS_UNSAVED, None, UNSAVED, "replicas_unsaved", now
         )
-    return roll_back(group, now, verdict, difference.step - 1, difference.step)
+    return roll_back(group, now, verdict, good_step=difference.step - 1, bad_step=difference.step)
 
 
 def _may_repeat(group: Group, difference: ReplicaDifference) -> bool:
-    """Return whether a repeat would help. It has ``SeparateReplicas`` from its start."""
+    """Return whether repeating steps would help to save replicas that differ.
+
+    A repeat has separate replicas from its start, so it is useless if this generation had that too.
+    """
     was_separate = group.restore and group.restore.separates_replicas
     return difference.remedy is ReplicaRemedy.SEPARATE and not (group.spec.trial or was_separate)
 
@@ -360,23 +424,25 @@ def _ends_unsaved(group: Group, difference: ReplicaDifference) -> bool:
         return False
     if difference.stage_is_unsaved:
         return True
-    early = [
+    finished_early = [
         rank
         for rank in group.ranks
         if rank.exit_code == 0 and (rank.step_at or 0.0) < difference.found_at + SEPARATING_S
     ]
     last_step = group.progress.best_step or 0
-    return len(early) == group.spec.world_size and group.replicas.bars(last_step)
+    return len(finished_early) == group.spec.world_size and group.replicas.bars(last_step)
 
 
-def separate_replicas(group: Group, seen: GroupObservation) -> tuple[SeparateReplicas, ...]:
-    """Return the order for replicas that go on differing, until all nodes have it."""
+def separate_replicas(group: Group, observation: GroupObservation) -> tuple[SeparateReplicas, ...]:
+    """Return the order that makes each rank save its whole replica, while a node still lacks it."""
     difference = group.replicas.difference
     if difference is None or difference.generation != group.generation.number:
         return ()
     if difference.remedy is not ReplicaRemedy.SEPARATE:
         return ()
-    is_missing = any(agent.status and not agent.status.separates_replicas for agent in seen.agents)
+    is_missing = any(
+        agent.status and not agent.status.separates_replicas for agent in observation.agents
+    )
     if is_missing and group.stage in (CoordinatorState.TRAINING, CoordinatorState.ENDING):
         return (SeparateReplicas(group.generation.number),)
     return ()

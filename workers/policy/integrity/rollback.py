@@ -27,7 +27,10 @@ NEAR_STEPS = 100
 
 
 def count_rollbacks(group: Group, cause: FailureCause, bad_step: int) -> int:
-    """Return how many rollbacks this fault has had."""
+    """Return how many rollbacks the job has had for the fault that shows at ``bad_step``.
+
+    An earlier rollback counts if it had the same cause, and the job has not come well past it.
+    """
     same_cause = [rollback for rollback in group.protection.rollbacks if rollback.cause == cause]
     return len([rollback for rollback in same_cause if not is_past_rollback(rollback, bad_step)])
 
@@ -41,7 +44,10 @@ def has_tried_rollback(group: Group, cause: FailureCause, bad_step: int) -> bool
 
 
 def is_past_rollback(rollback: Rollback, step: int) -> bool:
-    """Return whether a fault at ``step`` would be a new one."""
+    """Return whether a fault at ``step`` would be a new one, and not that of ``rollback`` again.
+
+    The job must have gained more steps than the rollback has cost, and more than NEAR_STEPS.
+    """
     return step > rollback.bad_step + max(NEAR_STEPS, rollback.bad_step - rollback.good_step)
 
 
@@ -52,10 +58,10 @@ def roll_back(
 
     ``bad_step``: where the fault showed.
     """
-    # Only a fault that returns is the script's.
+    # Don't blame the script yet. Only a fault that returns after the rollback is its own.
     kind = FailureClass.UNKNOWN if verdict.kind is FailureClass.USER else verdict.kind
     incident = replace(
-        _open_incident(group, verdict, now), kind=kind, action_reason="the job rolls back"
+        _build_incident(group, verdict, now), kind=kind, action_reason="the job rolls back"
     )
     group = abandon_states(group, verdict.cause, good_step, bad_step)
     group = put_incident(group, incident)
@@ -70,36 +76,44 @@ def roll_back(
 def stop_ruined(
     group: Group, now: float, verdict: FailureVerdict, good_step: int, reason: Reason, why: str
 ) -> GroupDecision:
-    """Fail the job without saving its state, and say how to continue from a good one."""
+    """Fail the job without saving its state, and say how to continue from a good one.
+
+    All states after ``good_step`` are abandoned. ``why`` says why no rollback follows.
+    """
     rollbacks = group.protection.rollbacks
-    restored = 0
+    restored_step = 0
+    # If this attempt has no good checkpoint, suggest the one that the last rollback restored.
     if rollbacks and rollbacks[-1].good_step <= good_step:
-        restored = rollbacks[-1].good_step
-    group = abandon_states(group, verdict.cause, good_step, good_step + 1)
-    step = group.checkpoint_step or restored
+        restored_step = rollbacks[-1].good_step
+    group = abandon_states(group, verdict.cause, good_step, bad_step=good_step + 1)
+    retry_step = group.checkpoint_step or restored_step
     retry = f"keepstep retry {group.spec.job_id}"
-    command = f"{retry} --step {step}" if step > _first_step(group) else retry
+    command = f"{retry} --step {retry_step}" if retry_step > _first_step(group) else retry
     why = f"{why}. To continue, run `{command}`, and add your fix with --set or --working-dir"
-    incident = replace(_open_incident(group, verdict, now), action=FollowUp.STOP, action_reason=why)
+    incident = replace(
+        _build_incident(group, verdict, now), action=FollowUp.STOP, action_reason=why
+    )
     group = put_incident(group, incident)
     group = group.with_event(now, EventReason.FAILURE, incident.message, verdict.rank)
     group = group.close(now, Outcome.FAILED, reason, f"{verdict.evidence}; {why}")
     return GroupDecision(group, (StopRanks(group.generation.number),), reason, now + REPEAT_S)
 
 
-def _open_incident(group: Group, verdict: FailureVerdict, now: float) -> Incident:
+def _build_incident(group: Group, verdict: FailureVerdict, now: float) -> Incident:
     blamed = group.report_of(verdict.rank)
     return new_incident(group, verdict, blamed.node_id if blamed else verdict.node, now)
 
 
 def _first_step(group: Group) -> int:
+    """Return the step at which the job began: that of another job's checkpoint, or 0."""
     return group.spec.origin.step if group.spec.origin else 0
 
 
 def abandon_states(group: Group, cause: FailureCause, good_step: int, bad_step: int) -> Group:
-    """Give up all states after ``good_step``.
+    """Record a rollback that gives up all snapshots and checkpoints after ``good_step``.
 
-    The next start rolls back, in whichever attempt it comes.
+    This stops no rank. The next start goes back, in whichever attempt it comes. ``bad_step`` is
+    where the fault showed.
     """
     rollback = Rollback(
         cause.value,
@@ -109,7 +123,8 @@ def abandon_states(group: Group, cause: FailureCause, good_step: int, bad_step: 
         bad_step,
     )
     group = keep_good_checkpoint(group, rollback.good_step)
-    # A wrong resume may have caused NaN, so then a good state from before that resume stays.
+    # Forget the step that is held from before a resume that differed. It stays only after NaN, and
+    # if it is a good one, because that resume may have caused the NaN.
     if cause is not FailureCause.NON_FINITE or (group.verification.differing_step or 0) > good_step:
         group = group.with_verification(differing_step=None)
     return group.with_protection(
@@ -123,13 +138,15 @@ def keep_good_checkpoint(group: Group, good_step: int) -> Group:
     It does so for the job's first alarm and its two newest.
     """
     steps = tuple(dict.fromkeys((*group.protection.good_steps, good_step)))
-    return group.with_protection(good_steps=steps[:1] + steps[1:][-2:])
+    first, *later = steps
+    return group.with_protection(good_steps=(first, *later[-2:]))
 
 
 def drop_abandoned(group: Group, catalog: tuple[CatalogEntry, ...]) -> list[CatalogEntry]:
-    """Return the checkpoints that a start may use.
+    """Return the checkpoints that a start may use: those that no rollback has abandoned.
 
-    They hold NaN on purpose if all do, or if it has caused no rollback.
+    A rollback for NaN also skips those that are ruined by NaN, unless all usable ones are. In all
+    other cases, we assume that they hold NaN on purpose.
     """
     wanted = [entry for entry in catalog if not group.has_abandoned(entry)]
     is_after_nan = (
@@ -141,7 +158,10 @@ def drop_abandoned(group: Group, catalog: tuple[CatalogEntry, ...]) -> list[Cata
 
 
 def begin_repeat(group: Group, restore: RestoreOrder, now: float) -> Group:
-    """Note the state that a rollback has found. The steps after it count as progress again."""
+    """During a rollback, record the state that it goes back to, and tell the user.
+
+    The steps after that state count as progress again when they are repeated.
+    """
     if not group.is_rolling_back:
         return group
     text = f"going back to the checkpoint of step {restore.reached_step}"
@@ -150,8 +170,9 @@ def begin_repeat(group: Group, restore: RestoreOrder, now: float) -> Group:
             "the job has written no good checkpoint, so it goes back to its start at step "
             f"{restore.step} and repeats all its steps"
         )
-    group = _amend(group, good_step=restore.reached_step)
+    group = _amend_newest_rollback(group, good_step=restore.reached_step)
     group = group.with_event(now, EventReason.RESTORING, text)
+    # Budgets refill at a new step, so earlier failures must not keep the abandoned steps alive.
     failures = tuple(
         replace(failure, step=None) if (failure.step or 0) > restore.reached_step else failure
         for failure in group.history.failures
@@ -170,10 +191,10 @@ def finish_rollback(group: Group) -> Group:
     rollback = group.protection.rollbacks[-1]
     if group.generation.number <= rollback.generation:
         return group
-    return _amend(group, good_step=rollback.good_step, is_done=True)
+    return _amend_newest_rollback(group, good_step=rollback.good_step, is_done=True)
 
 
-def _amend(group: Group, good_step: int, is_done: bool = False) -> Group:
+def _amend_newest_rollback(group: Group, good_step: int, is_done: bool = False) -> Group:
     *earlier, newest = group.protection.rollbacks
     return group.with_protection(
         rollbacks=(*earlier, replace(newest, good_step=good_step, is_done=is_done))

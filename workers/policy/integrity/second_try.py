@@ -3,6 +3,9 @@
 It waits out a short outage, and runs the failed code again. That code may follow ``run.step``, as
 an evaluation does. Only a start from before that step is sure to reach it. A crash or hang may come
 from the node. So it gets one cheap test. If it returns there, the job goes on with a warning.
+
+A failure's ``rerun_step`` is the step after which its code ran, until all ranks are past it. With
+``may_skip``, a restart may skip that code without a warning, as after a first crash.
 """
 
 from __future__ import annotations
@@ -34,43 +37,59 @@ SKIPPED = (
 
 
 def choose_pause(group: Group, blamed: RankReport, now: float) -> int:
-    """Return the seconds before the next try. ``group`` lacks the new failure."""
+    """Return the seconds to wait before the next try, in case a short outage caused the error.
+
+    That is a small share of the time that the job has trained since its start or its last error.
+    ``group`` does not have the new failure yet.
+    """
     step = group.progress.reached_step or 0
     own_steps = step - (group.spec.origin.step if group.spec.origin else 0)
-    # Steps also cover earlier attempts.
+    # ``started_at`` covers only this attempt, but the steps also cover earlier ones.
     trained_s = max(now - (group.started_at or now), own_steps * (blamed.step_seconds or 0.0))
-    since_errors = [
+    # Errors at this same step may belong to the same outage, so they do not count.
+    error_ages_s = [
         now - failure.at
         for failure in group.history.failures
         if failure.kind == FailureClass.USER and (not step or failure.step != step)
     ]
-    return int(min(LONGEST_PAUSE_S, PAUSE_SHARE * min([trained_s, *since_errors])))
+    return int(min(LONGEST_PAUSE_S, PAUSE_SHARE * min([trained_s, *error_ages_s])))
 
 
 def is_crash(failure: Failure) -> bool:
+    """Return whether the failure is a crash or hang that a node or the script may have caused."""
     return failure.kind in CRASH_CLASSES and failure.cause in CRASHES and not failure.is_excused
 
 
 def request_rerun(group: Group, crash: Failure, blamed: RankReport | None) -> Failure:
-    """Add the step whose code may have caused a crash or hang. ``group`` lacks the new failure."""
+    """Return the crash or hang with the step whose code should run again to test it.
+
+    It stays as it is if the rank has no snapshots or no step. ``group`` does not have this failure
+    yet.
+    """
     rank = blamed or min(group.ranks, key=lambda each: each.step or 0, default=None)
-    # Other ranks may be a step ahead.
-    if rank is None or rank.restored is None or not rank.step or rank.step < (crash.step or 0) - 1:
+    if rank is None or rank.restored is None or not rank.step:
         return crash
-    earlier = [f for f in group.history.failures if f.signature == crash.signature]
-    is_second = _count_crashes(group, rank.step) > 0 or any(f.may_skip for f in earlier[-1:])
+    # The rank must have been at the job's best step, or one behind, as other ranks may be ahead.
+    if rank.step < (crash.step or 0) - 1:
+        return crash
+    equal_failures = [each for each in group.history.failures if each.signature == crash.signature]
+    was_last_one_skipped = bool(equal_failures) and equal_failures[-1].may_skip
+    is_second = _count_crashes(group, rank.step) > 0 or was_last_one_skipped
     return replace(crash, rerun_step=rank.step, may_skip=not is_second)
 
 
 def _count_crashes(group: Group, step: int) -> int:
+    """Return how many crashes or hangs wait for the code after ``step`` to run again."""
     at_step = [failure for failure in group.history.failures if failure.rerun_step == step]
     return len([failure for failure in at_step if failure.kind in CRASH_CLASSES])
 
 
 def is_crash_untested(group: Group, step: int) -> bool:
     """Return whether the next start should run ``step`` again, to see if a crash returns."""
-    later = takewhile(lambda f: f.rerun_step != step, reversed(group.history.failures))
-    failed_reruns = [failure for failure in later if is_crash(failure)]
+    failures_since_crash = takewhile(
+        lambda each: each.rerun_step != step, reversed(group.history.failures)
+    )
+    failed_reruns = [failure for failure in failures_since_crash if is_crash(failure)]
     keeps_failing = len(failed_reruns) >= MAX_FAILED_RERUNS
     return (
         _count_crashes(group, step) == 1
@@ -94,57 +113,64 @@ def _has_abandoned_repeat(group: Group, step: int) -> bool:
 def choose_rerun_base(
     group: Group, newest_step: int, headers: Collection[SketchHeader]
 ) -> int | None:
-    """Return the older step from which to rerun failed code that ``newest_step`` could skip.
+    """Return an older step to restore, so that code that failed after ``newest_step`` runs again.
 
-    ``headers``: the sketches of the older states that can be restored. Only an error that the job
-    has had before is worth a long way.
+    Returns None if no code needs that, or no such step is near enough. ``headers`` describe the
+    older states that can be restored, each by its ``base_step``.
     """
-    errors = {
+    error_signatures = {
         failure.signature
         for failure in group.history.failures
         if failure.rerun_step == newest_step and failure.kind not in CRASH_CLASSES
     }
-    if not errors and is_crash_untested(group, newest_step):
-        earliest = newest_step - MAX_CRASH_RERUN_STEPS
-        bases = [header.base_step for header in headers if header.base_step >= earliest]
+    if not error_signatures and is_crash_untested(group, newest_step):
+        earliest_step = newest_step - MAX_CRASH_RERUN_STEPS  # a crash gets only a cheap test
+        bases = [header.base_step for header in headers if header.base_step >= earliest_step]
         return max(bases, default=None)
-    if not errors or _has_abandoned_repeat(group, newest_step):
+    if not error_signatures or _has_abandoned_repeat(group, newest_step):
         return None
-    has_returned = any(
-        failure.signature in errors and failure.rerun_step != newest_step
+    # Only an error that the job has had before is worth a long way back.
+    has_occurred_before = any(
+        failure.signature in error_signatures and failure.rerun_step != newest_step
         for failure in group.history.failures
     )
-    if not has_returned:
+    if not has_occurred_before:
         headers = [header for header in headers if is_worth_repeating(header, newest_step)]
     return max((header.base_step for header in headers), default=None)
 
 
 def settle_errors(group: Group, now: float, has_finished: bool = False) -> Group:
-    """Close the errors that all ranks have come past.
+    """Clear the ``rerun_step`` of failures that all ranks have come past.
 
-    Warn about those whose code may not have run again.
+    Warn about those whose code may not have run again. ``has_finished``: the script has ended, so
+    settle all of them.
     """
-    for step in sorted({f.rerun_step for f in group.history.failures if f.rerun_step is not None}):
-        past = [rank for rank in group.ranks if (rank.step or 0) > step]
-        if not has_finished and len(past) < group.spec.world_size:
+    rerun_steps = {
+        each.rerun_step for each in group.history.failures if each.rerun_step is not None
+    }
+    for step in sorted(rerun_steps):
+        ranks_past = [rank for rank in group.ranks if (rank.step or 0) > step]
+        if not has_finished and len(ranks_past) < group.spec.world_size:
             continue
         if all(_has_repeated(group, rank, step) for rank in group.ranks):
-            group = revoke_skip(group, step)  # unused, so the next such crash gets it
-        elif not all(f.may_skip for f in group.history.failures if f.rerun_step == step):
+            # Nothing was skipped, so the next such crash may still skip without a warning.
+            group = revoke_skip(group, step)
+        elif not all(each.may_skip for each in group.history.failures if each.rerun_step == step):
             incidents = group.history.incidents
             generation = incidents[-1].generation if incidents else group.generation.number - 1
             text = SKIPPED.format(step=step, job=group.spec.job_id)
             group = group.with_event(now, EventReason.WORK_SKIPPED, text, generation=generation)
         group = group.with_history(
             failures=tuple(
-                replace(f, rerun_step=None) if f.rerun_step == step else f
-                for f in group.history.failures
+                replace(failure, rerun_step=None) if failure.rerun_step == step else failure
+                for failure in group.history.failures
             )
         )
     return group
 
 
 def revoke_skip(group: Group, step: int) -> Group:
+    """Clear ``may_skip`` on the failures whose code follows ``step``."""
     return group.with_history(
         failures=tuple(
             replace(failure, may_skip=False) if failure.rerun_step == step else failure
@@ -154,5 +180,9 @@ def revoke_skip(group: Group, step: int) -> Group:
 
 
 def _has_repeated(group: Group, rank: RankReport, step: int) -> bool:
-    start = group.restore.step if group.restore and rank.restored is not None else rank.loaded_step
-    return start is not None and start < step <= (rank.step or 0)
+    """Return whether the rank has started from before ``step``, and has run that step again."""
+    if group.restore and rank.restored is not None:
+        start_step: int | None = group.restore.step
+    else:  # the script has loaded its own checkpoint, if any
+        start_step = rank.loaded_step
+    return start_step is not None and start_step < step <= (rank.step or 0)

@@ -1,5 +1,8 @@
 """PURE: resumes from an older snapshot on purpose, and holds the newest until there is a verdict.
 
+A sketch is a rank's summary of the step after a snapshot, its base. To verify a resume, the ranks
+restore such a base, repeat the step and compare. Meanwhile the newest step is held in memory:
+
     agents pin the held step -> verdict
         -> if it differs: the step becomes a checkpoint, which unpins it
         -> otherwise: UnpinSnapshots
@@ -47,51 +50,66 @@ _RANKS_RUN = (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING, Coordinator
 
 
 def plan_repeat(
-    group: Group, seen: GroupObservation, newest: RestoreOrder, now: float
+    group: Group, observation: GroupObservation, newest: RestoreOrder, now: float
 ) -> tuple[Group, RestoreOrder]:
-    """Return what to restore and to hold in memory, given the ``newest`` state."""
+    """Decide whether the ranks restore the ``newest`` state or an older one, and which to hold.
+
+    They go back to run failed code again, or to verify the resume. The returned group says why, if
+    something prevents the verification.
+    """
     group = group.with_verification(obstacle="")
     uses_slots = newest.source in (Source.MEMORY, Source.PEER) and newest.world_size is None
-    unsaved = group.step_to_keep
-    if unsaved is not None:
-        if uses_slots and _is_still_held(group, seen, unsaved, newest.step):
-            return group.with_verification(obstacle=STILL_HELD), replace(newest, held_step=unsaved)
-        text = (
-            f"step {unsaved}, the state from before the resume that differed, "
-            "left the nodes' memory before it could be saved"
-        )
-        group = group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
-        if group.stored.kept_step == unsaved:
-            group = group.with_stored(kept_step=None)
+    # Only one step can be held. That from before a resume that differed stays until it is saved.
+    unsaved_step = group.step_to_keep
+    if unsaved_step is not None:
+        if uses_slots and _is_still_held(group, observation, unsaved_step, newest.step):
+            group = group.with_verification(obstacle=STILL_HELD)
+            return group, replace(newest, held_step=unsaved_step)
+        group = _report_lost_hold(group, unsaved_step, now)
     group = group.with_verification(differing_step=None)
     if not uses_slots or find_exemption(group, newest):
         return group, newest
-    headers = _list_sketches(group, seen)
-    older = find_older_states(group, seen, newest) if headers else {}
-    usable = [header for header in headers if header.base_step in older]
-    base = choose_rerun_base(group, newest.step, usable)
-    if base is not None:
-        return group, replace(older[base], newest_step=newest.step, held_step=newest.step)
-    if any(header.base_step == newest.step for header in headers):
-        return group, replace(newest, held_step=newest.step)
-    if is_resume_proven(group, headers):
-        return group, newest
-    if group.restore is not None and group.restore.newest_step == newest.step:
-        return group.with_verification(obstacle=INTERRUPTED), newest
-    base = choose_repeat_base(group, newest.step, usable)
-    if base is None:
-        return group.with_verification(obstacle=NO_BASE), newest
-    return group, replace(older[base], newest_step=newest.step, held_step=newest.step)
+    sketches = _list_sketches(group, observation)
+    older_states = find_older_states(group, observation, newest) if sketches else {}
+    usable_sketches = [sketch for sketch in sketches if sketch.base_step in older_states]
+    base_step = choose_rerun_base(group, newest.step, usable_sketches)
+    if base_step is None:  # no failed code must run again, so only the verification matters
+        # If the step after the newest has a sketch, the ranks need not go back to compare.
+        if any(sketch.base_step == newest.step for sketch in sketches):
+            return group, replace(newest, held_step=newest.step)
+        if is_resume_proven(group, sketches):
+            return group, newest
+        if group.restore is not None and group.restore.newest_step == newest.step:
+            return group.with_verification(obstacle=INTERRUPTED), newest
+        base_step = choose_repeat_base(group, newest.step, usable_sketches)
+        if base_step is None:
+            return group.with_verification(obstacle=NO_BASE), newest
+    return group, replace(older_states[base_step], newest_step=newest.step, held_step=newest.step)
 
 
-def _is_still_held(group: Group, seen: GroupObservation, step: int, newest_step: int) -> bool:
-    return step == newest_step or (step < newest_step and is_in_all_slots(group, seen, step))
+def _report_lost_hold(group: Group, step: int, now: float) -> Group:
+    """Tell the user that the held ``step`` is gone unsaved, and stop keeping it for retention."""
+    text = (
+        f"step {step}, the state from before the resume that differed, "
+        "left the nodes' memory before it could be saved"
+    )
+    group = group.with_event(now, EventReason.CHECKPOINT_FAILED, text)
+    if group.stored.kept_step == step:
+        group = group.with_stored(kept_step=None)
+    return group
 
 
-def _list_sketches(group: Group, seen: GroupObservation) -> list[SketchHeader]:
+def _is_still_held(
+    group: Group, observation: GroupObservation, step: int, newest_step: int
+) -> bool:
+    return step == newest_step or (step < newest_step and is_in_all_slots(group, observation, step))
+
+
+def _list_sketches(group: Group, observation: GroupObservation) -> list[SketchHeader]:
+    """Return the headers of the nodes' sketches, except those from another number of ranks."""
     headers = (
         header
-        for agent in list_state_holders(group, seen)
+        for agent in list_state_holders(group, observation)
         if agent.status
         for header in agent.status.sketches
     )
@@ -99,38 +117,42 @@ def _list_sketches(group: Group, seen: GroupObservation) -> list[SketchHeader]:
 
 
 def find_wrong_ending(group: Group) -> str:
-    """Return why ranks that all exited with code 0 have not ended with the newest state.
+    """Return why ranks that went back to repeat steps have exited without the newest state.
 
-    Empty if they have.
+    Call it once all have exited with code 0. The text is empty if the ending is fine.
     """
-    newest = group.restore.newest_step if group.restore else None
-    if newest is None or any(rank.has_stepped_down for rank in group.ranks):
+    newest_step = group.restore.newest_step if group.restore else None
+    if newest_step is None or any(rank.has_stepped_down for rank in group.ranks):
         return ""
-    step = max(rank.step or 0 for rank in group.ranks)
-    if step < newest:
-        return f"the script ended before step {newest}"
+    last_step = max(rank.step or 0 for rank in group.ranks)
+    if last_step < newest_step:
+        return f"the script ended before step {newest_step}"
     resumes = group.verification.resumes
-    if resumes and resumes[-1].verification is Verification.DIFFERS and step == newest:
-        return f"the script ended with another result of step {newest}"
+    if resumes and resumes[-1].verification is Verification.DIFFERS and last_step == newest_step:
+        return f"the script ended with another result of step {newest_step}"
     return ""
 
 
 def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
-    """Warn if the change from ``before`` to ``group`` ends a generation during its repeat."""
+    """Warn if ranks are stopped while they repeat steps, because their files may now be stale.
+
+    ``before`` and ``group`` are the states before and after a decision.
+    """
     restore = before.restore
     if restore is None or restore.newest_step is None or before.generation.training:
         return group
-    if before.stage not in _RANKS_RUN or group.stage in _RANKS_RUN:
+    stops_ranks = before.stage in _RANKS_RUN and group.stage not in _RANKS_RUN
+    if not stops_ranks:
         return group
-    restored = [
+    restored_ranks = [
         rank
         for rank in group.ranks
         if rank.generation == before.generation.number
         and rank.restored_at
         and not rank.has_stepped_down
     ]
-    # A rank that has succeeded without a step has skipped its loop.
-    steps = [rank.step or 0 for rank in restored if rank.first_step_at or rank.exit_code != 0]
+    # Leave out a rank that has succeeded without a step: it has skipped its loop.
+    steps = [rank.step or 0 for rank in restored_ranks if rank.first_step_at or rank.exit_code != 0]
     if all(step >= restore.newest_step for step in steps):
         return group
     if group.stage is CoordinatorState.STOPPING and is_crash_untested(group, restore.newest_step):
@@ -144,9 +166,9 @@ def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
 
 
 def is_doubtful_repeat(group: Group, step: int) -> bool:
-    """Return whether the snapshots of ``step`` come from a repeat that has not passed.
+    """Return whether the snapshots of ``step`` come from a repeat that has not passed its check.
 
-    The bypassed checkpoint has the original.
+    The attempt has then bypassed the checkpoint of that step, which has the original state.
     """
     return (
         group.stored.bypassed is not None
@@ -156,37 +178,41 @@ def is_doubtful_repeat(group: Group, step: int) -> bool:
 
 
 def has_hold_cost_checkpoint(group: Group) -> bool:
-    """Return whether the ranks have passed the first periodic checkpoint after the held step.
+    """Return whether holding a step has made the ranks miss the next periodic checkpoint.
 
-    False if that or a later one was tried.
+    A rank pins only one step at a time. Returns False once that or a later checkpoint was
+    requested, has failed or is saved.
     """
     restore = group.restore
-    every = group.spec.checkpoint.every_steps
-    state = group.checkpointing
-    if restore is None or restore.held_step is None or not isinstance(every, int):
+    every_steps = group.spec.checkpoint.every_steps
+    if restore is None or restore.held_step is None or not isinstance(every_steps, int):
         return False
-    due = (restore.reached_step // every + 1) * every
+    due_step = (restore.reached_step // every_steps + 1) * every_steps
     saved = [(checkpoint.generation, checkpoint.step) for checkpoint in group.stored.checkpoints]
-    if max(state.asked, state.failed, *saved) >= (group.generation.number, due):
+    last_tried = max(group.checkpointing.asked, group.checkpointing.failed, *saved)
+    if last_tried >= (group.generation.number, due_step):
         return False
     # A pin may be one step late.
-    return all((rank.step or 0) > due + 1 for rank in group.ranks)
+    return all((rank.step or 0) > due_step + 1 for rank in group.ranks)
 
 
-def is_only_held(group: Group, seen: GroupObservation) -> bool:
+def is_only_held(group: Group, observation: GroupObservation) -> bool:
     """Return whether a rank has pinned the held step, and that is not meant for a checkpoint."""
-    held = group.restore.held_step if group.restore else None
-    needed = group.verification.differing_step
-    if group.stage is CoordinatorState.ENDING:  # no restore test follows then
-        needed = group.step_to_keep
-    if held is None or held == needed:
+    held_step = group.restore.held_step if group.restore else None
+    step_to_save = group.verification.differing_step
+    # Its pin is usually needed even after the save, for the restore test. None follows at the end.
+    if group.stage is CoordinatorState.ENDING:
+        step_to_save = group.step_to_keep
+    if held_step is None or held_step == step_to_save:
         return False
-    return any(held in agent.status.pinned.values() for agent in seen.agents if agent.status)
+    return any(
+        held_step in agent.status.pinned.values() for agent in observation.agents if agent.status
+    )
 
 
-def release_held(group: Group, seen: GroupObservation) -> tuple[UnpinSnapshots, ...]:
+def release_held(group: Group, observation: GroupObservation) -> tuple[UnpinSnapshots, ...]:
     """Let the ranks overwrite the held step once the resume has a verdict that does not need it."""
-    if group.verification.is_pending or not is_only_held(group, seen):
+    if group.verification.is_pending or not is_only_held(group, observation):
         return ()
     assert group.restore is not None
     assert group.restore.held_step is not None

@@ -1,4 +1,8 @@
-"""PURE: decides which step to repeat to verify a resume, and what the ranks' verdicts add up to."""
+"""PURE: decides which step to repeat to verify a resume, and what the ranks' verdicts add up to.
+
+A sketch is a rank's summary of the step after a snapshot, its base. A rank that restores that base
+repeats the step, and compares the result with the sketch.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +37,11 @@ def is_resume_proven(group: Group, headers: Collection[SketchHeader]) -> bool:
     # The sketches that show a difference may be lost with their node.
     if last_clear_verdict(group) is Verification.DIFFERS:
         return False
-    newest = max(((header.generation, header.step) for header in headers), default=None)
+    newest_key = max(((header.generation, header.step) for header in headers), default=None)
     verdicts = {
-        header.last_verification for header in headers if (header.generation, header.step) == newest
+        header.last_verification
+        for header in headers
+        if (header.generation, header.step) == newest_key
     }
     return any(verdicts) and all(verdict.has_passed for verdict in verdicts if verdict)
 
@@ -53,9 +59,11 @@ def choose_repeat_base(
 ) -> int | None:
     """Return the older step to resume from on purpose, or None to resume from ``newest_step``.
 
-    ``headers``: the sketches, of any ranks, of the states that can be restored."""
+    ``headers`` are the sketches, of any ranks, of the states that can be restored.
+    """
     if is_resume_proven(group, headers):
         return None
+    # The step after the newest has a sketch, so the ranks can compare without going back.
     if any(header.base_step == newest_step for header in headers):
         return None
     bases = [header.base_step for header in headers if is_worth_repeating(header, newest_step)]
@@ -63,15 +71,16 @@ def choose_repeat_base(
 
 
 def is_worth_repeating(header: SketchHeader, newest_step: int) -> bool:
+    """Return whether going back to a sketch's base is cheap, and repeats the sketched step."""
     steps = newest_step - header.base_step
     is_cheap = steps == 1 or steps * header.step_seconds <= MAX_REPEAT_SECONDS
     return header.base_step < header.step <= newest_step and is_cheap
 
 
 def merge_verdicts(verdicts: Collection[MergedVerdict]) -> MergedVerdict | None:
-    """Return the worst verdict.
+    """Return the worst verdict, with the ranks of all verdicts counted. None if there is none.
 
-    That of a rank with nothing to compare counts only if no rank has compared.
+    The verdict of a rank with nothing to compare counts only if no rank has compared.
     """
 
     def severity(verdict: MergedVerdict) -> tuple[bool, int]:
@@ -101,63 +110,70 @@ def find_exemption(group: Group, restore: RestoreOrder) -> str:
 
 
 def begin_resume(group: Group, restore: RestoreOrder) -> Group:
-    """Record the resume of the generation that is being launched.
+    """Record the resume of the generation that is being launched, so that it gets a verdict.
 
-    It replaces one that failed before it had a verdict.
+    It replaces a resume that failed before it had one. A first start from nothing is no resume.
     """
     resumes = tuple(
         resume for resume in group.verification.resumes if resume.verification is not None
     )
     if restore.source is not Source.NONE or group.recovery is not None:
         exemption = find_exemption(group, restore)
-        steps = restore.reached_step - restore.step
+        repeated_steps = restore.reached_step - restore.step
         verification = Verification.UNVERIFIED if exemption else None
-        resumes += (ResumeResult(group.generation.number, verification, exemption, steps),)
+        resumes += (ResumeResult(group.generation.number, verification, exemption, repeated_steps),)
     return group.with_verification(resumes=resumes[-KEPT_INCIDENTS:])
 
 
-def judge_resume(group: Group, seen: GroupObservation, now: float, is_over: bool = False) -> Group:
-    """Give the newest resume its verdict once that is known.
+def judge_resume(
+    group: Group, observation: GroupObservation, now: float, is_over: bool = False
+) -> Group:
+    """Give the newest resume its verdict, once that is known or no more answers can come.
 
-    ``is_over``: its generation has ended.
+    ``is_over``: the generation that resumed has ended.
     """
     if not group.verification.is_pending:
         return group
     generation = group.verification.resumes[-1].generation
-    by_node = (agent.status.verdict for agent in seen.agents if agent.status)
+    node_verdicts = (agent.status.verdict for agent in observation.agents if agent.status)
     merged = merge_verdicts(
-        [verdict for verdict in by_node if verdict and verdict.worst.generation == generation]
+        [verdict for verdict in node_verdicts if verdict and verdict.worst.generation == generation]
     )
+    # One differing rank decides it. Any other verdict needs all ranks.
     is_known = merged is not None and (
         merged.answered >= group.spec.world_size
         or merged.worst.verification is Verification.DIFFERS
     )
+    # An ended generation needs a verdict only for a closed incident or an ended group. Otherwise
+    # the next resume replaces this one.
     is_awaited = (
         any(map(_lacks_verdict, group.history.incidents)) or group.stage is CoordinatorState.ENDED
     )
     if not (is_known or (is_over and is_awaited) or _is_verdict_overdue(group)):
         return group
     if merged is None:
-        return _conclude(
+        return _record_verdict(
             group, now, Verification.UNVERIFIED, "The ranks compared no step after this restart"
         )
-    return _conclude(group, now, merged.worst.verification, _describe(group, merged))
+    return _record_verdict(group, now, merged.worst.verification, _describe_verdict(group, merged))
 
 
 def _is_verdict_overdue(group: Group) -> bool:
+    """Return whether all ranks have trained on for so long that no verdict will come."""
     if not group.generation.training or not group.ranks:
         return False
     return all(_is_past_verdict(rank) for rank in group.ranks)
 
 
 def _is_past_verdict(rank: RankReport) -> bool:
-    # The generation trains without reporting steps.
+    # A rank that trains without reporting steps gives no verdict.
     if rank.new_step_at is None or rank.step_at is None or rank.counted:
         return True
     return rank.step_at - rank.new_step_at > VERDICT_S
 
 
-def _describe(group: Group, merged: MergedVerdict) -> str:
+def _describe_verdict(group: Group, merged: MergedVerdict) -> str:
+    """Return the detail of the worst verdict, and which or how many ranks it applies to."""
     detail = merged.worst.detail
     world_size = group.spec.world_size
     if not merged.compared:
@@ -169,7 +185,11 @@ def _describe(group: Group, merged: MergedVerdict) -> str:
     return detail
 
 
-def _conclude(group: Group, now: float, verification: Verification, detail: str) -> Group:
+def _record_verdict(group: Group, now: float, verification: Verification, detail: str) -> Group:
+    """Store the verdict on the newest resume, and add an event.
+
+    If the resume differs, the state from before it is kept as a checkpoint.
+    """
     *earlier, resume = group.verification.resumes
     group = group.with_verification(
         resumes=(*earlier, replace(resume, verification=verification, verification_detail=detail))
@@ -180,9 +200,11 @@ def _conclude(group: Group, now: float, verification: Verification, detail: str)
         return group.with_event(now, reason, detail, generation=resume.generation)
     restore = group.restore
     if restore is not None:
-        step = restore.reached_step if restore.source is Source.STORAGE else restore.held_step
-        if step:
-            kept_step = group.stored.kept_step or step
+        step_before_resume = (
+            restore.reached_step if restore.source is Source.STORAGE else restore.held_step
+        )
+        if step_before_resume:
+            kept_step = group.stored.kept_step or step_before_resume
             group = group.with_stored(kept_step=kept_step)
             group = group.with_verification(differing_step=restore.held_step)
             which = "the restart" if kept_step == restore.reached_step else "the first such restart"
@@ -196,15 +218,19 @@ def _conclude(group: Group, now: float, verification: Verification, detail: str)
 
 
 def is_needless_jump(group: Group, note: AgentEvent) -> bool:
-    """Return whether a note guesses from the curve about a resume that has a clear verdict."""
+    """Return whether a node reports a jump of a metric at a resume that has a clear verdict.
+
+    The jump is only a guess, so the verdict makes it needless. Its note has the generation before
+    the resume.
+    """
     if note.reason != EventReason.CURVE_JUMPED:
         return False
-    answered = (
+    judged_resumes = (
         resume
         for resume in group.verification.resumes
         if resume.verification not in (None, Verification.UNVERIFIED)
     )
-    return any(note.generation == resume.generation - 1 for resume in answered)
+    return any(note.generation == resume.generation - 1 for resume in judged_resumes)
 
 
 def complete_incidents(group: Group) -> Group:
@@ -215,7 +241,7 @@ def complete_incidents(group: Group) -> Group:
         return group
     resume = group.verification.resumes[-1]
 
-    def completed(incident: Incident) -> Incident:
+    def add_verdict(incident: Incident) -> Incident:
         if not _lacks_verdict(incident):
             return incident
         return replace(
@@ -224,7 +250,7 @@ def complete_incidents(group: Group) -> Group:
             verification_detail=resume.verification_detail,
         )
 
-    return group.with_history(incidents=tuple(map(completed, group.history.incidents)))
+    return group.with_history(incidents=tuple(map(add_verdict, group.history.incidents)))
 
 
 def _lacks_verdict(incident: Incident) -> bool:

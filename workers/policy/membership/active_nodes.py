@@ -8,7 +8,7 @@ with empty memory.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Mapping
 from dataclasses import replace
 
@@ -25,33 +25,39 @@ SHORT_SHUN_S = 30.0  # or for this long, if the job stands still and no other no
 ActiveNodes = tuple[NodePlace, ...]
 
 
-def update_membership(group: Group, seen: GroupObservation, now: float) -> Group:
+def update_membership(group: Group, observation: GroupObservation, now: float) -> Group:
     """Accept granted nodes as spares, record which must go, and retire unfit or surplus spares."""
     membership = group.membership
-    if seen.grant is not None:
-        group = _report_new_drains(group, seen.grant, now)
-        membership = _apply_grant(membership, seen.grant, now)
-    lost = frozenset(find_lost_nodes(group, seen, now))
-    short = any(
+    if observation.grant is not None:
+        group = _report_new_drains(group, observation.grant, now)
+        membership = _apply_grant(membership, observation.grant, now)
+    lost = frozenset(find_lost_nodes(group, observation, now))
+    is_short = any(
         place.index in lost or place.index in membership.draining for place in group.spec.nodes
     )
     membership = replace(
         membership,
         lost=lost,
-        short_since=(membership.short_since or now) if short else None,
-        retired=tuple(place for place in membership.retired if place.index not in seen.released),
-        shunned=_still_shunned(membership, now),
+        short_since=(membership.short_since or now) if is_short else None,
+        retired=tuple(
+            place for place in membership.retired if place.index not in observation.released
+        ),
+        shunned=_list_still_shunned(membership, now),
     )
     if membership != group.membership:
         group = replace(group, membership=membership)
-    agents = {agent.index: agent for agent in seen.others}
-    recalled = seen.grant.recalled & _find_idle_spares(group) if seen.grant else frozenset()
+    other_agents = {agent.index: agent for agent in observation.others}
+    # The server may take back only spares that the job does not need.
+    recalled = (
+        observation.grant.recalled & _find_idle_spares(group) if observation.grant else frozenset()
+    )
     if not membership.spares and not membership.leaving:
         return group
-    return _retire_spares(_retire_gone(group, agents, now), agents, recalled, now)
+    return _retire_spares(_retire_gone_nodes(group, other_agents, now), other_agents, recalled, now)
 
 
 def _report_new_drains(group: Group, grant: Grant, now: float) -> Group:
+    """Add an event for each active node that the grant newly asks the job to leave."""
     for place in group.spec.nodes:
         if place.index not in grant.draining or place.index in group.membership.draining:
             continue
@@ -67,32 +73,38 @@ def _report_new_drains(group: Group, grant: Grant, now: float) -> Group:
 
 
 def _apply_grant(membership: GroupMembership, grant: Grant, now: float) -> GroupMembership:
-    if grant.vacate != membership.vacate:
+    """Take the grant's new nodes as spares, and its lists of the nodes to give up."""
+    if grant.vacate != membership.vacate:  # the group has not refused this new request yet
         membership = replace(membership, vacate=grant.vacate, refusal="")
-    new = [place for place in grant.nodes if place.index >= membership.next_index]
+    new_nodes = [place for place in grant.nodes if place.index >= membership.next_index]
     return replace(
         membership,
-        spares=membership.spares + tuple(SpareNode(place, warming_since=now) for place in new),
-        next_index=max([membership.next_index, *(place.index + 1 for place in new)]),
+        spares=membership.spares
+        + tuple(SpareNode(place, warming_since=now) for place in new_nodes),
+        next_index=max([membership.next_index, *(place.index + 1 for place in new_nodes)]),
         draining=grant.draining,
         sick=grant.sick,
         unwanted=grant.unwanted,
     )
 
 
-def _still_shunned(membership: GroupMembership, now: float) -> dict[str, float]:
-    shunned_at = (until - SHUN_S for until in membership.shunned.values())
-    asks_since = max([membership.short_since or now, *shunned_at])
-    if membership.lost and not membership.spares and now - asks_since > SHORT_SHUN_S:
+def _list_still_shunned(membership: GroupMembership, now: float) -> dict[str, float]:
+    """Return the ids of the nodes that the job still refuses, each with the time until when.
+
+    A job that stands still, and has got no other node for SHORT_SHUN_S, refuses none.
+    """
+    shunned_times = (until - SHUN_S for until in membership.shunned.values())
+    waiting_since = max([membership.short_since or now, *shunned_times])
+    if membership.lost and not membership.spares and now - waiting_since > SHORT_SHUN_S:
         return {}
     return {node: until for node, until in membership.shunned.items() if until > now}
 
 
-def _retire_gone(group: Group, agents: Mapping[int, AgentObservation], now: float) -> Group:
+def _retire_gone_nodes(group: Group, agents: Mapping[int, AgentObservation], now: float) -> Group:
     """Give up on leaving nodes that can no longer hand over their state."""
     membership = group.membership
-    gone = tuple(place for place in membership.leaving if _why_gone(agents[place.index], now))
-    if _can_await_holder(group):
+    gone = tuple(place for place in membership.leaving if _explain_gone(agents[place.index], now))
+    if _can_await_holder(group):  # then mere silence is no reason to give up its copy
         gone = tuple(place for place in gone if agents[place.index].node_lost)
     return group.with_membership(
         leaving=tuple(place for place in membership.leaving if place not in gone),
@@ -101,7 +113,7 @@ def _retire_gone(group: Group, agents: Mapping[int, AgentObservation], now: floa
 
 
 def _can_await_holder(group: Group) -> bool:
-    """Return whether a silent holder delays nothing, because the job has no node to train on."""
+    """Return whether a silent copy holder delays nothing, because the job has no node yet."""
     membership = group.membership
     all_warming = all(spare.warming_since is not None for spare in membership.spares)
     has_no_node = bool(membership.lost) and all_warming
@@ -117,13 +129,17 @@ def _is_ending(group: Group) -> bool:
 def _retire_spares(
     group: Group, agents: Mapping[int, AgentObservation], recalled: frozenset[int], now: float
 ) -> Group:
+    """Note which spares are ready, and retire those that are unfit, recalled or not needed.
+
+    ``agents`` is by node index. ``recalled`` are the spares that the server wants back.
+    """
     ready = {index for index, agent in agents.items() if _is_ready(agent)}
-    spares = tuple(
-        SpareNode(spare.place, None if spare.place.index in ready else spare.warming_since or now)
-        for spare in group.membership.spares
-    )
-    group = group.with_membership(spares=spares)
-    for spare in reversed(spares):
+    spares = []
+    for spare in group.membership.spares:
+        warming_since = None if spare.place.index in ready else (spare.warming_since or now)
+        spares.append(SpareNode(spare.place, warming_since))
+    group = group.with_membership(spares=tuple(spares))
+    for spare in reversed(spares):  # of too many, the newest go
         place = spare.place
         agent = agents.get(place.index, AgentObservation(place.index, status=None))
         problem = _find_spare_problem(group, spare, agent, now)
@@ -134,10 +150,15 @@ def _retire_spares(
             text = f"spare node {place.label} was cordoned, or another job needs it"
             group = group.with_event(now, EventReason.NODES_CHANGING, text)
         must_go = problem is not None or place.index in group.membership.draining | recalled
-        if must_go or _count_missing_nodes(group) + _wanted_spares(group) < 0:
-            spares = tuple(other for other in group.membership.spares if other is not spare)
-            group = group.with_membership(spares=spares, retired=(*group.membership.retired, place))
+        if must_go or _has_too_many_spares(group):
+            others = tuple(other for other in group.membership.spares if other is not spare)
+            group = group.with_membership(spares=others, retired=(*group.membership.retired, place))
     return group
+
+
+def _has_too_many_spares(group: Group) -> bool:
+    left_over = -_count_missing_nodes(group)
+    return left_over > _count_wanted_spares(group)
 
 
 def _find_spare_problem(
@@ -147,16 +168,17 @@ def _find_spare_problem(
     start_s = group.spec.timeouts.start_s
     if agent.status is not None and agent.status.problem:
         if agent.status.input_changed and group.membership.lost:
-            return None  # this ends the job instead
+            return None  # no node would do better, so ``replace_nodes`` ends the job instead
         return agent.status.problem
     if spare.warming_since is not None and now - spare.warming_since > group.spec.ready_s:
         text = f"it was not ready within timeouts.start_s = {start_s:g} s"
         return f"{text} and timeouts.prepare_s" if group.spec.prepares else text
-    starting = agent.status is None and not agent.node_lost
-    return None if starting else _why_gone(agent, now)
+    is_starting = agent.status is None and not agent.node_lost
+    return None if is_starting else _explain_gone(agent, now)
 
 
-def _why_gone(agent: AgentObservation, now: float) -> str | None:
+def _explain_gone(agent: AgentObservation, now: float) -> str | None:
+    """Return why a node counts as gone, or None if it does not."""
     if agent.node_lost:
         return "it left the cluster"
     silent = agent.missing_since is not None and now - agent.missing_since > AGENT_RETURN_S
@@ -170,14 +192,15 @@ def _is_ready(agent: AgentObservation) -> bool:
 
 
 def shun_node(group: Group, place: NodePlace, now: float) -> Group:
+    """Ask the server not to grant this node to the job again for SHUN_S."""
     return group.with_membership(shunned=group.membership.shunned | {place.node_id: now + SHUN_S})
 
 
 def build_node_report(group: Group) -> NodeReport:
     """Return which nodes the group holds and how many more it wants."""
     membership = group.membership
-    lacking = _count_missing_nodes(group)
-    ending = _is_ending(group)
+    missing_count = _count_missing_nodes(group)
+    is_ending = _is_ending(group)
     members = frozenset(place.index for place in group.members)
     retired = frozenset(place.index for place in membership.retired)
     holder = membership.copy.holder
@@ -187,8 +210,8 @@ def build_node_report(group: Group) -> NodeReport:
         draining=membership.draining,
         sick=membership.sick,
         idle=_find_idle_spares(group),
-        missing=0 if ending else max(0, lacking),
-        wanted=0 if ending else max(0, lacking + _wanted_spares(group)),
+        missing=0 if is_ending else max(0, missing_count),
+        wanted=0 if is_ending else max(0, missing_count + _count_wanted_spares(group)),
         shunned=frozenset(membership.shunned),
         gone=membership.lost | (retired - membership.copy.indexes),
         vacate=membership.vacate,
@@ -203,7 +226,11 @@ def build_node_report(group: Group) -> NodeReport:
 
 
 def list_allowed_sizes(group: Group) -> list[int]:
-    """Return the numbers of nodes with which the job can train, largest first."""
+    """Return the numbers of nodes with which the job can train, largest first.
+
+    It may be smaller than requested only if it has ``min_nodes``, and its script allows that. Sizes
+    with which the script has failed are left out.
+    """
     resources = group.spec.resources
     fewest = resources.nodes
     if group.membership.elastic and resources.min_nodes:
@@ -226,10 +253,12 @@ def _count_missing_nodes(group: Group) -> int:
         for place in group.spec.nodes
         if place.index not in membership.lost and place.index not in membership.draining
     ]
-    return list_allowed_sizes(group)[0] - len(staying) - len(membership.spares)
+    full_size = list_allowed_sizes(group)[0]
+    return full_size - len(staying) - len(membership.spares)
 
 
-def _wanted_spares(group: Group) -> int:
+def _count_wanted_spares(group: Group) -> int:
+    """Return how many spares the job wants: at least one if a slow or failing node should go."""
     membership = group.membership
     needs_successor = (
         membership.unwanted in group.spec.positions
@@ -254,40 +283,73 @@ def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
     """
     membership = group.membership
     current = group.spec.nodes
-    allowed = list_allowed_sizes(group)
-    present = [place for place in current if place.index not in membership.lost]
-    blamed = group.recovery.incident.blamed_node if group.recovery else None
-    draining = [place for place in present if place.index in membership.draining]
-    # Nodes at the end of the list are given up first.
-    draining.sort(key=lambda place: (place.index in membership.sick, place.node_id == blamed))
-    ready = [spare.place for spare in membership.spares if spare.warming_since is None]
-    staying = [place for place in present if place.index not in membership.draining]
-    on_machine = Counter(place.name for place in staying if place.name)
-    healthy = staying + sorted(ready, key=lambda place: on_machine[place.name])
-    healthy.sort(key=lambda place: place.index == membership.unwanted)
-    warming = len(ready) < len(membership.spares)
-    waited = (
+    allowed_sizes = list_allowed_sizes(group)  # largest first
+    healthy = _list_healthy_nodes(group)
+    draining = _list_draining_nodes(group)
+    has_warming_spare = any(spare.warming_since is not None for spare in membership.spares)
+    may_shrink_now = (
         membership.short_since is None
         or membership.vacate is not None
         or now - membership.short_since >= group.spec.timeouts.shrink_s
     )
-    if len(healthy) < allowed[0] and (warming or not waited):
-        allowed = [size for size in allowed if size == len(current)]
-        if allowed and not membership.lost:
+    if len(healthy) < allowed_sizes[0] and (has_warming_spare or not may_shrink_now):
+        # More nodes may come, so don't change the size yet.
+        allowed_sizes = [size for size in allowed_sizes if size == len(current)]
+        if allowed_sizes and not membership.lost:
             return current
-    without_draining = [size for size in allowed if size <= len(healthy)]
-    with_draining = [size for size in reversed(allowed) if size <= len(healthy) + len(draining)]
-    sizes = without_draining or with_draining
+    candidates = healthy + draining
+    # Take the largest size that needs no draining node, or else the smallest that is possible.
+    sizes_without_draining = [size for size in allowed_sizes if size <= len(healthy)]
+    sizes_with_draining = [size for size in reversed(allowed_sizes) if size <= len(candidates)]
+    sizes = sizes_without_draining or sizes_with_draining
     if not sizes:
         return None
-    candidates = healthy + draining
-    return _arrange(current, candidates[: sizes[0]])
+    return _keep_positions(current, candidates[: sizes[0]])
 
 
-def _arrange(current: ActiveNodes, chosen: list[NodePlace]) -> ActiveNodes:
-    """Put newcomers where nodes leave, so that the others keep their ranks and snapshots."""
-    old = set(current)
-    new = set(chosen)
-    newcomers = (place for place in chosen if place not in old)
-    places = [place if place in new else next(newcomers, None) for place in current]
-    return (*(place for place in places if place is not None), *newcomers)
+def _list_healthy_nodes(group: Group) -> list[NodePlace]:
+    """Return the active nodes that can stay and the spares that are ready, the best first.
+
+    Spares on machines with few active nodes are better. A slow or failing node comes last.
+    """
+    membership = group.membership
+    staying = [
+        place
+        for place in group.spec.nodes
+        if place.index not in membership.lost and place.index not in membership.draining
+    ]
+    ready_spares = [spare.place for spare in membership.spares if spare.warming_since is None]
+    nodes_per_machine = Counter(place.name for place in staying if place.name)
+    healthy = staying + sorted(ready_spares, key=lambda place: nodes_per_machine[place.name])
+    return sorted(healthy, key=lambda place: place.index == membership.unwanted)
+
+
+def _list_draining_nodes(group: Group) -> list[NodePlace]:
+    """Return the active nodes that should go but still work. Sick and blamed ones come last."""
+    membership = group.membership
+    draining = [
+        place
+        for place in group.spec.nodes
+        if place.index not in membership.lost and place.index in membership.draining
+    ]
+    blamed = group.recovery.incident.blamed_node if group.recovery else None
+    return sorted(
+        draining, key=lambda place: (place.index in membership.sick, place.node_id == blamed)
+    )
+
+
+def _keep_positions(current: ActiveNodes, chosen: list[NodePlace]) -> ActiveNodes:
+    """Order the ``chosen`` nodes so that those that stay keep their ranks and snapshots.
+
+    Newcomers take the positions of the nodes that leave. Any others go to the end.
+    """
+    current_nodes = set(current)
+    chosen_nodes = set(chosen)
+    newcomers = deque(place for place in chosen if place not in current_nodes)
+    ordered = []
+    for place in current:
+        if place in chosen_nodes:
+            ordered.append(place)
+        elif newcomers:
+            ordered.append(newcomers.popleft())
+    return (*ordered, *newcomers)

@@ -49,66 +49,86 @@ class LinkFailure:
     link: BrokenLink
 
 
-def list_link_failures(seen: GroupObservation, now: float) -> list[LinkFailure]:
+def list_link_failures(observation: GroupObservation, now: float) -> list[LinkFailure]:
     """Return the broken links that responding agents report."""
     links = [
         (agent, link)
-        for agent in seen.agents
-        if agent.status and agent.status.broken_links and _is_responsive(agent, seen, now)
+        for agent in observation.agents
+        if agent.status and agent.status.broken_links and _is_responsive(agent, observation, now)
         for link in agent.status.broken_links
     ]
     if not links:
         return []
-    peers = {agent.status.inbox: agent for agent in seen.agents if agent.status}
+    peers = {agent.status.inbox: agent for agent in observation.agents if agent.status}
     return [
         LinkFailure(witness, peers[link.to], link) for witness, link in links if link.to in peers
     ]
 
 
-def find_lost_nodes(group: Group, seen: GroupObservation, now: float) -> dict[int, NodeLoss]:
-    """Return the lost nodes among those that train, by index."""
-    broken = list_link_failures(seen, now)
-    by_peer: dict[int, list[LinkFailure]] = {}
-    for failure in broken:
-        by_peer.setdefault(failure.peer.index, []).append(failure)
+def find_lost_nodes(group: Group, observation: GroupObservation, now: float) -> dict[int, NodeLoss]:
+    """Return the lost nodes among those that train, by index.
+
+    A node is lost if Ray says so, or if neither the coordinator nor a neighbor can reach it. If two
+    nodes respond but cannot reach each other, one of them counts as lost.
+    """
+    link_failures = list_link_failures(observation, now)
+    failures_by_peer: dict[int, list[LinkFailure]] = {}
+    for failure in link_failures:
+        failures_by_peer.setdefault(failure.peer.index, []).append(failure)
     losses = {}
-    for agent in seen.agents:
-        incoming = by_peer.get(agent.index, [])
+    for agent in observation.agents:
+        broken_links = failures_by_peer.get(agent.index, [])
         if agent.node_lost:
-            is_over = _is_over(group, agent, incoming, now)
-            is_over = is_over or _has_holder_seen_end(group, seen, agent, now)
-            losses[agent.index] = NodeLoss(f"node {_name(group, agent)} left the cluster", is_over)
-        elif incoming and not agent.died and not _is_responsive(agent, seen, now):
+            ranks_ended = _have_ranks_ended(group, agent, broken_links, now)
+            ranks_ended = ranks_ended or _has_holder_seen_end(group, observation, agent, now)
+            evidence = f"node {_node_label(group, agent)} left the cluster"
+            losses[agent.index] = NodeLoss(evidence, ranks_ended)
+        elif broken_links and not agent.died and not _is_responsive(agent, observation, now):
             evidence = (
-                f"node {_name(group, agent)} is cut off from its coordinator and from node "
-                f"{_name(group, incoming[0].witness)}"
+                f"node {_node_label(group, agent)} is cut off from its coordinator and from node "
+                f"{_node_label(group, broken_links[0].witness)}"
             )
-            losses[agent.index] = NodeLoss(evidence, _is_over(group, agent, incoming, now))
-    lasting = [failure for failure in broken if failure.link.silent_s >= SPLIT_S]
-    split = [failure for failure in lasting if _is_responsive(failure.peer, seen, now)]
-    if split and not losses:
-        # Choose the node with the most broken links. On a tie, choose the older one: the newer one
-        # may have replaced the wrong end.
-        counts = Counter(failure.peer.index for failure in split)
-        worst = min(split, key=lambda failure: (-counts[failure.peer.index], failure.peer.index))
-        losses[worst.peer.index] = NodeLoss(
-            describe_broken_link(group, worst.witness, worst.link),
-            _is_over(group, worst.peer, broken=[], now=now),
-            shunned=True,
-        )
-    return losses
+            losses[agent.index] = NodeLoss(
+                evidence, _have_ranks_ended(group, agent, broken_links, now)
+            )
+    return losses or _choose_split_loss(group, observation, link_failures, now)
+
+
+def _choose_split_loss(
+    group: Group, observation: GroupObservation, link_failures: list[LinkFailure], now: float
+) -> dict[int, NodeLoss]:
+    """Choose one node to replace if responding nodes have long been unable to reach each other.
+
+    Returns its loss by its index, or nothing.
+    """
+    lasting = [failure for failure in link_failures if failure.link.silent_s >= SPLIT_S]
+    splits = [failure for failure in lasting if _is_responsive(failure.peer, observation, now)]
+    if not splits:
+        return {}
+    # Choose the node with the most broken links. On a tie, choose the older one: the newer one may
+    # have replaced the wrong end.
+    link_counts = Counter(failure.peer.index for failure in splits)
+    worst = min(splits, key=lambda failure: (-link_counts[failure.peer.index], failure.peer.index))
+    loss = NodeLoss(
+        describe_broken_link(group, worst.witness, worst.link),
+        _have_ranks_ended(group, worst.peer, broken=[], now=now),
+        shunned=True,
+    )
+    return {worst.peer.index: loss}
 
 
 def describe_broken_link(group: Group, witness: AgentObservation, link: BrokenLink) -> str:
     """Name both ends of a broken link."""
     assert witness.status is not None
     return (
-        f"node {_name(group, witness)} at {witness.status.inbox.host} cannot reach its neighbor "
-        f"at {link.to.host}"
+        f"node {_node_label(group, witness)} at {witness.status.inbox.host} "
+        f"cannot reach its neighbor at {link.to.host}"
     )
 
 
-def _is_over(group: Group, agent: AgentObservation, broken: list[LinkFailure], now: float) -> bool:
+def _have_ranks_ended(
+    group: Group, agent: AgentObservation, broken: list[LinkFailure], now: float
+) -> bool:
     """Return whether the agent's ranks have certainly ended. ``broken``: the links to its node."""
     status = agent.status
     if agent.ranks_ended_by is not None and now >= agent.ranks_ended_by:
@@ -117,34 +137,37 @@ def _is_over(group: Group, agent: AgentObservation, broken: list[LinkFailure], n
         return False
     if status.stopped and status.fenced >= group.generation.number:
         return True
-    # Otherwise, a late order could still start its ranks.
-    launched = status.generation == group.generation.number
+    # An agent ends its ranks itself once a link is silent for ``network_s``. That proves their end
+    # only if it has launched this generation, or a late order could still start them.
+    has_launched = status.generation == group.generation.number
     limit_s = status.network_s + FENCE_MARGIN_S
-    return launched and any(failure.link.silent_s >= limit_s for failure in broken)
+    return has_launched and any(failure.link.silent_s >= limit_s for failure in broken)
 
 
 def _has_holder_seen_end(
-    group: Group, seen: GroupObservation, agent: AgentObservation, now: float
+    group: Group, observation: GroupObservation, agent: AgentObservation, now: float
 ) -> bool:
-    """Return whether the agent that launched the ranks has died.
+    """Return whether the copy holder has seen the agent die that launched the ranks.
 
-    If it answered afterward, a proxy has closed its lifeline.
+    The holder notices when a connection from that agent closes. If the agent answered us after
+    that, a proxy has closed the connection, which proves nothing.
     """
-    for holder in seen.others:
-        end = holder.status.copy.sender_end if holder.status else None
-        if not (end and holder.heard_at and agent.heard_at):
+    for holder in observation.others:
+        agent_end = holder.status.copy.sender_end if holder.status else None
+        if not (agent_end and holder.heard_at and agent.heard_at):
             continue
-        if end.incarnation == group.incarnations.get(agent.index):
-            ended_at = holder.heard_at - end.age_s
+        if agent_end.incarnation == group.incarnations.get(agent.index):
+            ended_at = holder.heard_at - agent_end.age_s
             return agent.heard_at <= ended_at <= now - FENCE_MARGIN_S
     return False
 
 
-def _is_responsive(agent: AgentObservation, seen: GroupObservation, now: float) -> bool:
+def _is_responsive(agent: AgentObservation, observation: GroupObservation, now: float) -> bool:
+    """Return whether the agent is alive, and its heartbeat is not overdue."""
     if agent.died or agent.node_lost or agent.heard_at is None:
         return False
-    return now - agent.heard_at < heartbeat_s(len(seen.agents)) + UNHEARD_S
+    return now - agent.heard_at < heartbeat_s(len(observation.agents)) + UNHEARD_S
 
 
-def _name(group: Group, agent: AgentObservation) -> str:
+def _node_label(group: Group, agent: AgentObservation) -> str:
     return group.place(agent.index).label

@@ -18,44 +18,50 @@ SIZE = 4  # a larger group needs less memory, but is more likely to lose two nod
 
 
 def form_parity_groups(racks: Sequence[str], names: Sequence[str] = ()) -> list[list[int]]:
-    """Return the positions of each group's nodes among the active ones.
+    """Divide the active nodes into parity groups, and return the positions of each group's nodes.
 
-    ``racks``, ``names``: of each node, or "". We deal the nodes out rack by rack, so two nodes of a
-    rack meet only if it has more nodes than there are groups. Two nodes of a machine meet only if
-    it has more than half of all nodes.
+    ``racks`` and ``names`` have each node's rack and machine, or "". We deal the nodes out rack by
+    rack, so two nodes of a rack meet only if it has more nodes than there are groups. Two nodes of
+    a machine meet only if it has more than half of all nodes.
     """
-    # Five nodes would leave a group of two.
-    count = 1 if len(racks) == SIZE + 1 else math.ceil(len(racks) / SIZE)
+    # Five nodes stay together, because splitting them would leave a group of two.
+    group_count = 1 if len(racks) == SIZE + 1 else math.ceil(len(racks) / SIZE)
     machines = group_by_machine(names or [""] * len(racks))
-    if not is_concentrated(names):
-        count = max([count, *map(len, machines)])
-    by_rack = [
+    if not is_concentrated(names):  # make enough groups to separate the nodes of each machine
+        group_count = max([group_count, *map(len, machines)])
+    positions_by_rack = [
         position
         for machine in sorted(machines, key=lambda machine: racks[machine[0]])
         for position in machine
     ]
-    return [sorted(by_rack[first::count]) for first in range(count)]
+    return [
+        sorted(positions_by_rack[group_number::group_count]) for group_number in range(group_count)
+    ]
 
 
 def covered_members(
     spec: GroupSpec, ports: Sequence[PeerAddress]
 ) -> list[tuple[ParityMember, ...]]:
-    """Return for each active node the others of its group.
+    """Return for each active node the other nodes of its parity group, in the order of stripes.
 
-    It covers stripe 0 of the first, stripe 1 of the second, and so on.
-
-    ``ports``: those of the active nodes.
+    A node's parity covers stripe 0 of the first of them, stripe 1 of the second, and so on.
+    ``ports`` are those of the active nodes.
     """
     covered: list[tuple[ParityMember, ...]] = [()] * len(spec.nodes)
-    ranks = range(spec.world_size)
+    training_ranks = range(spec.world_size)
     per_node = spec.resources.processes_per_node
     racks = [place.rack for place in spec.nodes]
     names = [place.name for place in spec.nodes]
     for group in form_parity_groups(racks, names):
         members = []
         for position in group:
-            first = position * per_node
-            members.append(ParityMember(ports[position], tuple(ranks[first : first + per_node])))
-        for turn, position in enumerate(group):
-            covered[position] = (*members[turn + 1 :], *members[:turn])
+            first_rank = position * per_node
+            members.append(
+                ParityMember(
+                    ports[position], tuple(training_ranks[first_rank : first_rank + per_node])
+                )
+            )
+        # Each node starts with the member after it, so each stripe of a member is covered once.
+        for member_number, position in enumerate(group):
+            covered[position] = (*members[member_number + 1 :], *members[:member_number])
     return covered

@@ -74,7 +74,7 @@ class Group:
 
     spec: GroupSpec
     stage: CoordinatorState
-    since: float
+    since: float  # Unix time from which the time limits of the stage count
     generation: Generation  # the newest one launched
     membership: GroupMembership
     time_account: TimeAccount
@@ -85,9 +85,9 @@ class Group:
     result: GroupResult = field(default_factory=GroupResult)
     # By node: the agent process that launched this generation.
     incarnations: dict[int, str] = field(default_factory=dict)
-    recovery: RecoveryProgress | None = None
+    recovery: RecoveryProgress | None = None  # from a failure until a later generation trains
     first_restore: FirstRestore | None = None
-    restore: RestoreOrder | None = None
+    restore: RestoreOrder | None = None  # the state that the newest start has chosen
     away_since: float | None = None  # since when a listed checkpoint cannot be read
     storage_wait: StorageWait | None = None
     # Steps that could not be completed from the nodes' memory in this recovery.
@@ -97,7 +97,7 @@ class Group:
     ranks: tuple[RankReport, ...] = ()
     serving: tuple[RankReport, ...] = ()  # the same for serving ranks
     end: EndRequest | None = None
-    started_at: float | None = None
+    started_at: float | None = None  # when this attempt first trained
     fence: int = 0  # highest fencing token of any server; lower ones are refused
     preparing: str = ""  # what an active node does before it can get ready
     replicas: ReplicaState = field(default_factory=ReplicaState)
@@ -105,6 +105,7 @@ class Group:
     verification: VerificationState = field(default_factory=VerificationState)
 
     def go(self, stage: CoordinatorState, now: float) -> Group:
+        """Return the group in a new stage, whose time limits count from ``now``."""
         return replace(self, stage=stage, since=now, away_since=None)
 
     def stop_training(self, stage: CoordinatorState, now: float) -> Group:
@@ -112,9 +113,9 @@ class Group:
         return self.go(stage, now).with_generation(training=False, stacks_asked_at=None)
 
     def waiting_for_storage(self, now: float, problem: str, **changes: Any) -> Group:
-        """Begin or continue a wait for storage.
+        """Begin or continue a wait for storage. ``changes`` are fields of ``StorageWait``.
 
-        It keeps its first problem, so that the job's message does not change with each try.
+        The wait keeps its first problem, so that the job's message does not change with each try.
         """
         return replace(
             self, storage_wait=replace(self.storage_wait or StorageWait(now, problem), **changes)
@@ -122,9 +123,10 @@ class Group:
 
     @property
     def may_wait_to_save(self) -> bool:
-        """Whether the final checkpoint is tried until storage accepts it.
+        """Whether the group should retry its final checkpoint until storage accepts it.
 
-        A job that should free its nodes trains on instead.
+        A canceled job does not wait. Neither does one that was asked to free its nodes: it trains
+        on instead.
         """
         if self.end is not None:
             return self.end.will_resume
@@ -141,7 +143,7 @@ class Group:
         The job's one node is lost, or the replacement has not fetched the copy yet.
         """
         membership = self.membership
-        # Another leaving node would have the state too.
+        # The holder must be the only leaving node. Another one would have the state too.
         is_replaced = membership.last_trained_size == 1 and len(membership.leaving) == 1
         lacks_state = bool(membership.lost) or is_replaced
         return membership.needs_copy and len(self.spec.nodes) == 1 and lacks_state
@@ -168,6 +170,7 @@ class Group:
         return replace(self, membership=replace(self.membership, **changes))
 
     def with_copy(self, **changes: Any) -> Group:
+        """Change fields of the copy holder's state. Returns this very group if none differs."""
         copy = self.membership.copy
         if all(getattr(copy, name) == value for name, value in changes.items()):
             return self
@@ -184,7 +187,10 @@ class Group:
 
     @property
     def step_to_keep(self) -> int | None:
-        """The step from before a resume that differed, until it has a checkpoint."""
+        """The step from before a resume that differed from the original run, until it is saved.
+
+        None if there is no such step, or if it has an undamaged checkpoint.
+        """
         step = self.verification.differing_step
         if step is None:
             return None
@@ -195,13 +201,13 @@ class Group:
 
     @property
     def later_stage(self) -> LaterStage | None:
-        """The job's later stage without snapshots, if this generation has reached it."""
+        """The training without snapshots that follows one with them, if this generation runs it."""
         later = self.protection.later_stage
         return later if later and later.starts.generation == self.generation.number else None
 
     @property
     def members(self) -> tuple[NodePlace, ...]:
-        """All nodes that need an agent."""
+        """All nodes that need an agent: the active ones first, then spares and state holders."""
         return (
             *self.spec.nodes,
             *(spare.place for spare in self.membership.spares),
@@ -210,12 +216,14 @@ class Group:
         )
 
     def place(self, index: int) -> NodePlace:
+        """Return the member with this index."""
         position = self.spec.positions.get(index)
         if position is not None:
             return self.spec.nodes[position]
         return next(place for place in self.members if place.index == index)
 
     def report_of(self, rank: int | None) -> RankReport | None:
+        """Return the newest report of a training or serving rank, or None if there is none."""
         reports = (*self.ranks, *self.serving)
         return next((report for report in reports if report.rank == rank), None)
 
@@ -227,16 +235,18 @@ class Group:
         rank: int | None = None,
         generation: int | None = None,
     ) -> Group:
+        """Add an event for users. It belongs to the current generation, unless one is given."""
         generation = self.generation.number if generation is None else generation
         event = GroupEvent(
             self.log.next_seq,
             now,
             str(reason),
             message,
-            generation if generation >= 0 else None,
+            generation if generation >= 0 else None,  # it is -1 before the job's first launch
             rank,
         )
         log = self.log.with_event(event)
+        # Some warnings cast doubt on every later resume, whose message then refers to them.
         if WARNINGS.get(reason) is WarningScope.EVERY_RESUME and reason not in log.doubts:
             log = replace(log, doubts=(*log.doubts, event.reason))
         return replace(self, log=log)
@@ -254,13 +264,16 @@ class Group:
 
     @property
     def checkpoint_step(self) -> int | None:
-        """Step of the newest usable checkpoint that this attempt committed or bypassed."""
-        bad = self.stored.damaged | self.stored.barred
+        """The step of the newest usable checkpoint that this attempt knows as its own, or None.
+
+        That is one that it has committed, or the one that it has bypassed to verify its resume.
+        """
+        unusable_urls = self.stored.damaged | self.stored.barred
         stored: list[CheckpointRecord | CatalogEntry | None] = [
             *self.stored.checkpoints,
             self.stored.bypassed,
         ]
-        valid = (entry for entry in stored if entry and entry.url not in bad)
+        valid = (entry for entry in stored if entry and entry.url not in unusable_urls)
         return max((entry.step for entry in valid if not self.has_abandoned(entry)), default=None)
 
     @property
@@ -270,6 +283,7 @@ class Group:
         return bool(rollbacks) and not rollbacks[-1].is_done
 
     def has_abandoned(self, checkpoint: CheckpointRecord | CatalogEntry) -> bool:
+        """Return whether a rollback, ours or one marked in storage, has given up a checkpoint."""
         is_marked = isinstance(checkpoint, CatalogEntry) and checkpoint.abandoned
         return is_marked or self.protection.abandons(
             checkpoint.step, checkpoint.attempt, checkpoint.generation
@@ -279,7 +293,8 @@ class Group:
     def expects_steps(self) -> bool:
         """Whether the ranks should report steps now.
 
-        A job may have stages with and without snapshots.
+        A script that has reported steps before should, unless a rank has stepped down: it then runs
+        a training without snapshots, as it would without KeepStep.
         """
         return self.progress.reports_steps and not any(
             rank.has_stepped_down and rank.generation == self.generation.number
@@ -310,9 +325,9 @@ class Group:
 
     @property
     def storage_is_untried(self) -> bool:
-        """Whether the job has chosen its storage, and has never run with it.
+        """Whether the job has chosen its own storage, and has never run with it.
 
-        Only then is a refusal the job's own error.
+        Only then is it the job's own error if that storage refuses it.
         """
         return self.spec.names_storage and self.first and self.spec.first_generation == 0
 

@@ -56,7 +56,7 @@ SHOWN: dict[CoordinatorState, tuple[GroupPhase, GroupPhase, str]] = {
 
 def describe_phase(group: Group) -> tuple[GroupPhase, str]:
     """Return the phase and the message that users see."""
-    first = group.first and group.recovery is None
+    is_first_start = group.first and group.recovery is None
     if group.stage is CoordinatorState.FINISHING and group.membership.lost:
         return (
             GroupPhase.RECOVERING,
@@ -69,25 +69,27 @@ def describe_phase(group: Group) -> tuple[GroupPhase, str]:
         )
         if group.stage is CoordinatorState.TRAINING:
             return GroupPhase.RUNNING, text
-        return SHOWN[group.stage][1], text
+        _, restart_phase, _ = SHOWN[group.stage]
+        return restart_phase, text
     if group.backing_off:
-        return GroupPhase.RECOVERING, _delay_text(group)
+        return GroupPhase.RECOVERING, _describe_delay(group)
     if group.stage == CoordinatorState.REPLACING and not group.membership.spares:
         limit_s = group.spec.timeouts.replace_s
         text = f"waiting for a free node, at most timeouts.replace_s = {limit_s:g} s"
         return GroupPhase.RECOVERING, text
     if group.stage == CoordinatorState.TRAINING:
         if group.generation.training:
-            return GroupPhase.RUNNING, _training_text(group)
-        phase = GroupPhase.STARTING if first else GroupPhase.RECOVERING
-        return phase, _starting_text(group)
+            return GroupPhase.RUNNING, _describe_training(group)
+        phase = GroupPhase.STARTING if is_first_start else GroupPhase.RECOVERING
+        return phase, _describe_start(group)
     if group.stage == CoordinatorState.WARMING and group.preparing:
-        return (GroupPhase.PREPARING if first else GroupPhase.RECOVERING), group.preparing
-    at_first, later, message = SHOWN[group.stage]
-    return (at_first if first else later), message
+        return (GroupPhase.PREPARING if is_first_start else GroupPhase.RECOVERING), group.preparing
+    first_phase, restart_phase, message = SHOWN[group.stage]
+    return (first_phase if is_first_start else restart_phase), message
 
 
-def _starting_text(group: Group) -> str:
+def _describe_start(group: Group) -> str:
+    """Return the message for ranks that run, but have made no new step yet."""
     if group.fetching:
         return "verifying the state, and copying missing parts from other nodes' memory"
     if group.is_stepping and group.restore is not None and group.progress.best_step is not None:
@@ -99,7 +101,8 @@ def _starting_text(group: Group) -> str:
     return "waiting for the first new step"
 
 
-def _delay_text(group: Group) -> str:
+def _describe_delay(group: Group) -> str:
+    """Return the message for a group that waits before its next start."""
     failures = group.history.failures
     if group.history.not_before is None or not failures or failures[-1].kind != FailureClass.USER:
         return "the same failure occurred again without a new step, so the next start is delayed"
@@ -110,14 +113,15 @@ def _delay_text(group: Group) -> str:
     )
 
 
-def _training_text(group: Group) -> str:
+def _describe_training(group: Group) -> str:
+    """Return the message for a generation that trains, with any coming change of its nodes."""
     if group.spec.outputs and group.ranks and all(rank.exit_code == 0 for rank in group.ranks):
         return "storing the outputs; all ranks exited with code 0"
     size = len(group.spec.nodes)
-    full = group.spec.resources.nodes
+    full_size = group.spec.resources.nodes
     text = f"generation {group.generation.number} is training"
-    if size < full:
-        text += f" on {size} of {full} nodes"
+    if size < full_size:
+        text += f" on {size} of {full_size} nodes"
     if group.membership.vacate is not None and not group.membership.refusal:
         return f"{text}; it is giving up nodes, because {group.membership.vacate.why}"
     draining = ", ".join(

@@ -38,20 +38,23 @@ class CopyState:
 
     @property
     def last_index(self) -> int:
+        """The node index of the newest holder that was appointed, or -1."""
         return max(self.indexes, default=-1)
 
     @property
     def wanted_bytes(self) -> int:
-        """The bytes to request for a holder.
+        """The bytes of shared memory to request for a copy holder.
 
-        0 makes the server withdraw a holder that has ended without a fault, so that it can name
-        the next one.
+        It is 0 while the server still grants a holder that we have ended without a fault. That
+        makes the server withdraw it, so that it can name the next one.
         """
         granted = self.granted
         if self.holder is not None or granted is None:
             return self.bytes
-        is_spent = granted.index <= self.last_index and granted.node_id not in self.failed
-        return 0 if is_spent else self.bytes
+        has_ended_without_fault = (
+            granted.index <= self.last_index and granted.node_id not in self.failed
+        )
+        return 0 if has_ended_without_fault else self.bytes
 
 
 @dataclass(frozen=True)
@@ -83,12 +86,12 @@ class GroupMembership:
 
     @property
     def needs_copy(self) -> bool:
-        """Whether the copy holder hands over its state."""
+        """Whether the job needs the copy holder's state. The holder is then among ``leaving``."""
         return self.copy.holder in self.leaving
 
     @property
     def bystanders(self) -> tuple[NodePlace, ...]:
-        """The copy holder, while nothing may wait for it."""
+        """The copy holder while it only receives copies, and nothing waits for it. Else empty."""
         holder = self.copy.holder
         if holder is None or holder in (*self.leaving, *self.retired):
             return ()
@@ -96,7 +99,7 @@ class GroupMembership:
 
     @property
     def should_vacate(self) -> bool:
-        """Whether the group should save and end."""
+        """Whether the group should save and end, to give up all its nodes, and has not refused."""
         return self.vacate is not None and self.vacate.whole and not self.refusal
 
     @property

@@ -95,46 +95,56 @@ class GroupObservation:
     lapse_s: float = 0.0  # time in which this process did not run; deadlines move by it
 
 
-def list_lost_agents(seen: GroupObservation, now: float) -> list[AgentObservation]:
+def list_lost_agents(observation: GroupObservation, now: float) -> list[AgentObservation]:
     """Return agents whose process or node ended, or that have not responded for too long."""
     return [
-        agent for agent in seen.agents if agent.died or agent.node_lost or _is_silent(agent, now)
+        agent
+        for agent in observation.agents
+        if agent.died or agent.node_lost or _is_silent(agent, now)
     ]
 
 
-def list_state_holders(group: Group, seen: GroupObservation) -> tuple[AgentObservation, ...]:
+def list_state_holders(group: Group, observation: GroupObservation) -> tuple[AgentObservation, ...]:
     """Return the agents whose memory can be used: those of active and leaving nodes."""
     leaving = {place.index for place in group.membership.leaving}
-    return (*seen.agents, *(agent for agent in seen.others if agent.index in leaving))
+    return (*observation.agents, *(agent for agent in observation.others if agent.index in leaving))
 
 
-def list_checkpoint_writers(group: Group, seen: GroupObservation) -> tuple[AgentObservation, ...]:
+def list_checkpoint_writers(
+    group: Group, observation: GroupObservation
+) -> tuple[AgentObservation, ...]:
     """Return who can write a final checkpoint: the active nodes' agents, else the copy holder."""
-    if seen.agents:
-        return seen.agents
-    holders = list_state_holders(group, seen)
+    if observation.agents:
+        return observation.agents
+    holders = list_state_holders(group, observation)
     return tuple(agent for agent in holders if agent.index in group.membership.copy.indexes)
 
 
 def _is_silent(agent: AgentObservation, now: float) -> bool:
+    """Return whether an agent has not responded for too long. It gets longer if its node lives."""
     limit_s = AGENT_PAUSED_S if agent.alive else AGENT_LOST_S
     return agent.missing_since is not None and now - agent.missing_since >= limit_s
 
 
-def are_all_ranks_stopped(seen: GroupObservation) -> bool:
+def are_all_ranks_stopped(observation: GroupObservation) -> bool:
     """Return whether no rank runs on any node."""
-    return all(agent.status and agent.status.stopped for agent in seen.agents)
+    return all(agent.status and agent.status.stopped for agent in observation.agents)
 
 
-def is_copying_files(seen: GroupObservation) -> bool:
+def is_copying_files(observation: GroupObservation) -> bool:
     """Return whether a node that responds is copying the script's files or logs."""
-    copying = (agent for agent in seen.agents if agent.status and agent.status.copying)
+    copying = (agent for agent in observation.agents if agent.status and agent.status.copying)
     return any(agent.missing_since is None and not agent.node_lost for agent in copying)
 
 
-def find_storage_problem(group: Group, seen: GroupObservation, *, needs_writes: bool) -> str | None:
-    """Return what the probe of a responding node has found."""
-    for agent in seen.agents:
+def find_storage_problem(
+    group: Group, observation: GroupObservation, *, needs_writes: bool
+) -> str | None:
+    """Return a message if a responding node's probe of the job's folder fails, else None.
+
+    A folder that can only be read counts as a problem only with ``needs_writes``.
+    """
+    for agent in observation.agents:
         status = agent.status
         if status is None or agent.missing_since is not None:
             continue
@@ -147,12 +157,12 @@ def find_storage_problem(group: Group, seen: GroupObservation, *, needs_writes: 
 
 
 def list_rank_reports(
-    group: Group, seen: GroupObservation, serving: bool = False
+    group: Group, observation: GroupObservation, serving: bool = False
 ) -> tuple[RankReport, ...]:
     """Return this generation's reports of training ranks, or ``serving`` ones, sorted by rank."""
     reports = [
         report
-        for agent in seen.agents
+        for agent in observation.agents
         if agent.status
         for report in agent.status.ranks
         if report.generation == group.generation.number and report.serves == serving

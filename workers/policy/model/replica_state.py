@@ -52,7 +52,11 @@ class ReplicaState:
         return self.difference is not None and self.difference.remedy is ReplicaRemedy.SEPARATE
 
     def compares(self, step: int) -> bool:
-        """Return whether a difference at ``step`` would be a new one."""
+        """Return whether to compare the replicas of ``step``, because a difference would be new.
+
+        After a difference, that is so only if it was limited to an earlier step, and has been
+        reported.
+        """
         difference = self.difference
         if difference is None:
             return True
@@ -60,9 +64,10 @@ class ReplicaState:
         return is_skipped and bool(difference.evidence) and step > difference.step
 
     def bars(self, step: int) -> bool:
-        """Return whether the snapshots of ``step`` may mix replicas.
+        """Return whether the snapshots of ``step`` must not be used, as they may mix replicas.
 
-        A difference may have begun long before it showed.
+        A difference may have begun long before it showed. So it bars all steps until each rank
+        saves its whole replica, unless it is known to be limited to one step.
         """
         difference = self.difference
         if difference is None:

@@ -129,9 +129,9 @@ TABLE: dict[FailureClass, RestartBudget] = {
 def charge_failure(
     group: Group, now: float, verdict: FailureVerdict
 ) -> tuple[Group, RestartRefusal | None]:
-    """Record the failure and delay the next start if failures repeat.
+    """Charge a failure to its budget, and delay the next start if failures repeat.
 
-    Return also why the ranks must not restart, if so.
+    Returns the group, and why the ranks must not restart, or None if they may.
     """
     if verdict.cause in FINAL_REASONS:
         return group, RestartRefusal(FINAL_REASONS[verdict.cause], "")
@@ -140,26 +140,30 @@ def charge_failure(
     recent = [earlier for earlier in group.history.failures if now - earlier.at <= restart.window_s]
     failures = trim_failures((*recent, failure), restart)
     if group.progress.reports_steps:
-        repeats = _count_same(failures)
+        repeat_count = _count_same_failures(failures)
     else:
-        repeats = _count_quick(failures, verdict)
-    delay_s = max(pause_s, backoff_s(repeats))
+        repeat_count = _count_quick_failures(failures, verdict)
+    delay_s = max(pause_s, backoff_s(repeat_count))
     charged = group.with_history(failures=failures, not_before=now + delay_s)
     if verdict.kind == FailureClass.USER and restart.max_user_errors == "auto":
         return charged, _judge_user_error(group, verdict)
-    if verdict.kind in (FailureClass.USER, FailureClass.OUT_OF_MEMORY):
+    if verdict.kind in (FailureClass.USER, FailureClass.OUT_OF_MEMORY):  # a refusal ends the job
         return charged, _check_budget(charged, verdict)
-    crashing = _blame_script(charged, verdict)
-    if crashing is not None:
-        return charged, crashing
+    crash_refusal = _blame_script(charged, verdict)
+    if crash_refusal is not None:
+        return charged, crash_refusal
     refusal = _check_budget(charged, verdict)
     if refusal is None:
         return charged, None
+    # The infrastructure may be to blame, so end only this attempt.
     return charged, refusal._replace(outcome=Outcome.LOST)
 
 
 def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[Failure, int]:
-    """Return the failure's record, and the seconds that a second try should wait."""
+    """Return the failure's record, and the seconds that a second try should wait.
+
+    If the script's code may have caused it, the record names the step whose code must run again.
+    """
     failure = Failure(
         now,
         verdict.kind,
@@ -170,6 +174,7 @@ def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[
         is_excused=verdict.from_outside or _may_be_outage(group, verdict),
     )
     blamed = group.report_of(verdict.rank)
+    # A hang counts as one of the infrastructure if a process was stopped, which no rerun tests.
     is_sigstop = verdict.cause == FailureCause.HANG and verdict.kind == FailureClass.INFRASTRUCTURE
     if is_crash(failure) and not is_sigstop:
         return request_rerun(group, failure, blamed), 0
@@ -179,7 +184,8 @@ def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[
     )
     if not (is_error or lacks_capacity) or blamed is None or blamed.serves:
         return failure, 0
-    # Other ranks may be ahead.
+    # Use the rank's own step, because others may be ahead. In a training without snapshots, it
+    # may have none.
     step = blamed.step or (group.progress.reached_step if blamed.has_stepped_down else None)
     pause_s = choose_pause(group, blamed, now) if is_error else 0
     return replace(failure, rerun_step=step), pause_s
@@ -188,39 +194,49 @@ def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[
 def count_spent(
     failures: Sequence[Failure], payer: FailureClass, limits: RestartLimits, step: int | None
 ) -> int:
-    """Count the failures that weigh on a budget of a job that has reached ``step``."""
+    """Count the failures charged to the budget of ``payer``, in a job that has reached ``step``.
+
+    A new step refills a budget. Only an explicit limit on user errors counts them all.
+    """
     counts_all = payer == FailureClass.USER and limits.max_user_errors != "auto"
-    counted = failures if counts_all else _since_progress(failures, step)
+    counted = failures if counts_all else _list_failures_since_progress(failures, step)
     return sum(1 for failure in counted if TABLE[failure.kind].paid_by == payer)
 
 
 def trim_failures(failures: Sequence[Failure], limits: RestartLimits) -> tuple[Failure, ...]:
     """Keep the newest failures of each budget, so that a flood of one class refills no other."""
-    counts = Counter[FailureClass]()
+    counts_by_payer = Counter[FailureClass]()
     kept = []
-    stalled = len(_since_progress(failures, step=None))
+    count_since_progress = len(_list_failures_since_progress(failures, step=None))
     for age, failure in enumerate(reversed(failures)):
         payer = TABLE[failure.kind].paid_by
-        counts[payer] += 1
-        may_count = age < stalled or payer == FailureClass.USER
-        if counts[payer] <= KEPT_FAILURES + (TABLE[payer].budget(limits) if may_count else 0):
+        counts_by_payer[payer] += 1
+        max_kept = KEPT_FAILURES
+        # A failure that may still count toward its budget must not be dropped too early.
+        if age < count_since_progress or payer == FailureClass.USER:
+            max_kept += TABLE[payer].budget(limits)
+        if counts_by_payer[payer] <= max_kept:
             kept.append(failure)
     return tuple(reversed(kept))
 
 
-def _since_progress(failures: Sequence[Failure], step: int | None) -> Sequence[Failure]:
-    """Return the failures since the job first reached its highest step.
+def _list_failures_since_progress(
+    failures: Sequence[Failure], step: int | None
+) -> Sequence[Failure]:
+    """Return the failures since the job first reached its highest step. It is now at ``step``.
 
-    A script that starts over gains nothing below that.
+    A script that starts over makes no progress until it passes that highest step.
     """
     steps = [*(failure.step or 0 for failure in failures), step or 0]
-    return failures[steps.index(max(steps)) :]
+    first_at_highest_step = steps.index(max(steps))
+    return failures[first_at_highest_step:]
 
 
 def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:
-    """Allow one more try if the job has trained since its last error, and would resume.
+    """Return why an error of the script ends the job, or None to allow one more try.
 
-    ``group`` lacks the new failure.
+    It gets that try if it has trained since its last error, and would resume. A different exception
+    at the same step gets one too. ``group`` does not have the new failure yet.
     """
     reason = USER_REASONS.get(verdict.cause, Reason.USER_ERROR)
     step = group.progress.reached_step or 0
@@ -241,14 +257,18 @@ def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal |
         )
     if at_this_step and not _is_other_exception(verdict, at_this_step[0]):
         return RestartRefusal(reason, "a second try got no further")
-    # No start lives long enough to leave an older state to go back to.
+    # After errors at three steps in a row, no start lives long enough to leave an older state to
+    # go back to. So each restart would only skip the failing code.
     if {step - 2, step - 1} <= {failure.step for failure in errors}:
         return RestartRefusal(reason, "the script fails after each step")
     return None if _would_resume(group) else RestartRefusal(reason, "")
 
 
 def _is_other_exception(verdict: FailureVerdict, earlier: Failure) -> bool:
-    """Exit codes do not tell errors apart."""
+    """Return whether both failures are exceptions, and differ in type or place.
+
+    Exit codes do not tell errors apart, so they never count as different.
+    """
     return (
         verdict.cause == earlier.cause == FailureCause.EXCEPTION
         and shorten_signature(verdict.signature) != earlier.signature
@@ -256,6 +276,7 @@ def _is_other_exception(verdict: FailureVerdict, earlier: Failure) -> bool:
 
 
 def _would_resume(group: Group) -> bool:
+    """Return whether a restart would continue the training instead of starting it over."""
     level = group.protection.report.level if group.protection.report else None
     if level is ProtectionLevel.OWN_CHECKPOINTS:
         return group.protection.starts.kind in (StartKind.FIRST, StartKind.RESUMED)
@@ -263,13 +284,18 @@ def _would_resume(group: Group) -> bool:
 
 
 def _check_budget(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:
+    """Return why the failure's class allows no more restarts, or None if it does.
+
+    Its budget may be spent, or the same failure may repeat too often without a new step. ``group``
+    includes the new failure.
+    """
     rule = TABLE[verdict.kind]
     spec = group.spec
     spent = count_spent(
         group.history.failures, rule.paid_by, spec.restart, group.progress.reached_step
     )
     budget = rule.budget(spec.restart)
-    same = _count_same(group.history.failures)
+    same_count = _count_same_failures(group.history.failures)
     if spent > budget and verdict.kind == FailureClass.USER:
         return RestartRefusal(
             USER_REASONS.get(verdict.cause, Reason.USER_ERROR),
@@ -280,25 +306,31 @@ def _check_budget(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
             Reason.BUDGET_SPENT,
             f"the budget of {budget} restarts without a new step is spent{rule.remedy(spec)}",
         )
-    if same >= rule.same and _knows_progress(group, verdict):
+    if same_count >= rule.same and _knows_progress(group, verdict):
         return RestartRefusal(
             Reason.NO_PROGRESS,
-            f"the same failure occurred {same} times in a row without a new "
+            f"the same failure occurred {same_count} times in a row without a new "
             f"step{rule.remedy(spec)}",
         )
     return None
 
 
 def _knows_progress(group: Group, verdict: FailureVerdict) -> bool:
+    """Return whether equal failures at the same step show that the job makes no progress.
+
+    Most classes of failures need reported steps for that. A hang needs none, unless the count of
+    the optimizer's updates is known not to continue after a restart.
+    """
     if group.expects_steps or TABLE[verdict.kind].without_steps:
         return True
     return verdict.cause == FailureCause.HANG and group.progress.counted_step != 0
 
 
 def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | None:
-    """End a job whose crash or hang has outlasted an attempt.
+    """Return a refusal that ends the job if a crash or hang has outlasted an attempt, else None.
 
-    The server gives the next attempt other nodes if it can.
+    The server gives the next attempt other nodes if it can. So a crash that continues there is
+    probably the script's. ``group`` includes the new failure.
     """
     if verdict.cause not in CRASHES or group.history.failures[-1].is_excused:
         return None
@@ -307,27 +339,28 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
         for failure in group.history.failures
         if not (failure.is_drill or failure.is_excused)
     )
-    same = _count_same(failures)
-    if _knows_progress(group, verdict) and same > TABLE[verdict.kind].same:
+    same_count = _count_same_failures(failures)
+    if _knows_progress(group, verdict) and same_count > TABLE[verdict.kind].same:
         return RestartRefusal(
             Reason.NO_PROGRESS,
-            f"the same failure occurred {same} times in a row without a new step, "
+            f"the same failure occurred {same_count} times in a row without a new step, "
             "also in a new attempt",
         )
-    recent = _since_progress(failures, group.progress.reached_step)
+    # Crashes that differ in rank or place have their own, larger limit.
+    recent = _list_failures_since_progress(failures, group.progress.reached_step)
     kinds = [(failure.kind, failure.cause) for failure in recent]
-    similar = kinds.count((verdict.kind, verdict.cause))
-    if similar > max(CRASH_BUDGET, group.spec.restart.max_infrastructure) + 1:
+    similar_count = kinds.count((verdict.kind, verdict.cause))
+    if similar_count > max(CRASH_BUDGET, group.spec.restart.max_infrastructure) + 1:
         return RestartRefusal(
-            Reason.NO_PROGRESS, f"such a failure occurred {similar} times without a new step"
+            Reason.NO_PROGRESS, f"such a failure occurred {similar_count} times without a new step"
         )
     return None
 
 
 def _may_be_outage(group: Group, verdict: FailureVerdict) -> bool:
-    """Return whether a script that has trained lost a connection, or waits for a disk.
+    """Return whether a script that has trained has lost a connection, or waits for a disk.
 
-    An outage does that on every node.
+    An outage does that on every node, so such a failure says nothing about the script.
     """
     blamed = group.report_of(verdict.rank)
     if group.progress.reached_step is None or blamed is None:
@@ -337,7 +370,10 @@ def _may_be_outage(group: Group, verdict: FailureVerdict) -> bool:
 
 def backoff_s(same: int) -> float:
     """Return the next start's delay after ``same`` equal failures in a row without a new step."""
-    return 0.0 if same < 2 else min(BACK_OFF_S * 2.0 ** min(same - 2, 20), BACK_OFF_LONGEST_S)
+    if same < 2:
+        return 0.0
+    doublings = min(same - 2, 20)  # limited, so that the power cannot overflow
+    return min(BACK_OFF_S * 2.0**doublings, BACK_OFF_LONGEST_S)
 
 
 def shorten_signature(signature: str) -> str:
@@ -346,24 +382,24 @@ def shorten_signature(signature: str) -> str:
     return hashlib.sha256(signature.encode(errors="backslashreplace")).hexdigest()
 
 
-def _count_quick(failures: tuple[Failure, ...], newest: FailureVerdict) -> int:
+def _count_quick_failures(failures: tuple[Failure, ...], newest: FailureVerdict) -> int:
     """Count the newest equal failures in quick succession, the sign of a script that cannot run."""
-    quick = 1
-    if newest.from_outside:
-        return quick
+    count = 1
+    if newest.from_outside:  # a kill or a drill says nothing about the script
+        return count
     for later, earlier in pairwise(reversed(failures)):
         if earlier.signature != later.signature or later.at - earlier.at > QUICK_S:
             break
-        quick += 1
-    return quick
+        count += 1
+    return count
 
 
-def _count_same(failures: tuple[Failure, ...]) -> int:
+def _count_same_failures(failures: tuple[Failure, ...]) -> int:
     """Count the newest failures with the same signature and step."""
     newest = failures[-1]
-    same = 0
+    count = 0
     for failure in reversed(failures):
         if failure.signature != newest.signature or failure.step != newest.step:
             break
-        same += 1
-    return same
+        count += 1
+    return count

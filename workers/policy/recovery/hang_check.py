@@ -37,6 +37,7 @@ STACKS_S = 6.0  # after the time limit, wait this long for the stacks of all ran
 LOST_S = 30.0  # request stacks again after this long without an answer
 MIN_PAUSE_S = 10.0  # shorter pauses cause no event
 KEPT_PAUSES = 50
+AFTER_DEADLINE_S = 0.05  # look again this long after a deadline, so that it has surely passed
 
 
 @dataclass(frozen=True)
@@ -51,51 +52,60 @@ class HangCheck:
 
 
 def check_hang(
-    group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float
+    group: Group, observation: GroupObservation, ranks: tuple[RankReport, ...], now: float
 ) -> HangCheck:
-    """Check the ranks of the current generation for a hang."""
-    silent = measure_silence(group, seen, ranks, now)
-    if silent is None:
+    """Check the ranks of the current generation for a hang.
+
+    Once their silence is suspicious, it asks for their stacks, waits for them, and judges them.
+    """
+    silence = measure_silence(group, observation, ranks, now)
+    if silence is None:
         return HangCheck(group.with_generation(stacks_asked_at=None))
-    look_after = silent.limit
-    if silent.steps:
-        look_after = min(look_after, stack_check_delay_s(group, ranks))
-    if silent.age <= look_after:
+    suspicious_s = silence.limit
+    if silence.steps:
+        suspicious_s = min(suspicious_s, stack_check_delay_s(group, ranks))
+    if silence.age <= suspicious_s:
         return HangCheck(
             group.with_generation(stacks_asked_at=None),
-            look_again_at=silent.since + look_after + 0.05,
+            look_again_at=silence.since + suspicious_s + AFTER_DEADLINE_S,
         )
     asked_at = group.generation.stacks_asked_at
-    if asked_at is None or asked_at < silent.since:
+    if asked_at is None or asked_at < silence.since:  # no stacks were requested in this silence
         return _request_stacks(group, now)
-    stacks = _all_stacks(seen, asked_at)
-    if stacks is None and now - asked_at < (STACKS_S if silent.over else LOST_S):
+    stacks = _collect_complete_stacks(observation, asked_at)
+    max_wait_s = STACKS_S if silence.over else LOST_S
+    if stacks is None and now - asked_at < max_wait_s:
         return HangCheck(
             group,
             actions=(TakeStacks(asked_at),),
             look_again_at=max(asked_at + STACKS_S, now + REPEAT_S),
         )
-    certain = False
+    is_proven = False
     if stacks is not None:
         frozen = _list_frozen_ranks(list_needed_serving_ranks(group, ranks), stacks)
         if frozen:
-            verdict = judge_hang(frozen, stacks, silent, certain=True)
-            return HangCheck(group, verdict, all_ranks=silent.over)
-        is_cautious = _has_hung_before(group) or _is_seen_from_outside(group, ranks)
-        certain = is_hang_proven(group.spec, ranks, stacks, again=is_cautious)
-    if silent.over or certain:
-        stacks = stacks or _received_stacks(seen, asked_at)
-        return HangCheck(group, judge_hang(ranks, stacks, silent, certain))
-    next_at = asked_at + min(SELDOM_S, max(AGAIN_S, silent.age / 2))
-    if stacks is None or now >= next_at:
+            verdict = judge_hang(frozen, stacks, silence, certain=True)
+            return HangCheck(group, verdict, all_ranks=silence.over)
+        is_cautious = _has_hung_before(group) or _cannot_announce_work(group, ranks)
+        is_proven = is_hang_proven(group.spec, ranks, stacks, again=is_cautious)
+    if silence.over or is_proven:
+        stacks = stacks or _collect_received_stacks(observation, asked_at)
+        return HangCheck(group, judge_hang(ranks, stacks, silence, is_proven))
+    # It may be only a long pause. The longer it lasts, the less often we check.
+    next_check_at = asked_at + min(SELDOM_S, max(AGAIN_S, silence.age / 2))
+    if stacks is None or now >= next_check_at:
         return _request_stacks(group, now)
     return HangCheck(
-        _report_pause(group, ranks, stacks, silent, now),
-        look_again_at=min(next_at, silent.over_at + 0.05),
+        _report_pause(group, ranks, stacks, silence, now),
+        look_again_at=min(next_check_at, silence.over_at + AFTER_DEADLINE_S),
     )
 
 
-def _is_seen_from_outside(group: Group, ranks: tuple[RankReport, ...]) -> bool:
+def _cannot_announce_work(group: Group, ranks: tuple[RankReport, ...]) -> bool:
+    """Return whether the script runs without KeepStep's calls, at least for now.
+
+    It then cannot tell us that it saves, so a restart might cut a save short.
+    """
     if group.progress.counted_step is not None or is_unattached(group, ranks):
         return True
     return any(rank.has_stepped_down or rank.has_left_trainer for rank in ranks)
@@ -131,17 +141,22 @@ def _request_stacks(group: Group, now: float) -> HangCheck:
     )
 
 
-def _all_stacks(seen: GroupObservation, asked_at: float) -> dict[int, RankStacks] | None:
+def _collect_complete_stacks(
+    observation: GroupObservation, asked_at: float
+) -> dict[int, RankStacks] | None:
     """Return the stacks by rank, or None until every agent has answered."""
-    if any(agent.status and agent.status.stacks_of != asked_at for agent in seen.agents):
+    if any(agent.status and agent.status.stacks_of != asked_at for agent in observation.agents):
         return None
-    return _received_stacks(seen, asked_at)
+    return _collect_received_stacks(observation, asked_at)
 
 
-def _received_stacks(seen: GroupObservation, asked_at: float) -> dict[int, RankStacks]:
+def _collect_received_stacks(
+    observation: GroupObservation, asked_at: float
+) -> dict[int, RankStacks]:
+    """Return by rank the stacks that have arrived so far for the request of ``asked_at``."""
     return {
         stacks.rank: stacks
-        for agent in seen.agents
+        for agent in observation.agents
         if agent.status is not None and agent.status.stacks_of == asked_at
         for stacks in agent.status.stacks
     }
@@ -151,15 +166,15 @@ def _report_pause(
     group: Group,
     ranks: tuple[RankReport, ...],
     stacks: dict[int, RankStacks],
-    silent: GroupSilence,
+    silence: GroupSilence,
     now: float,
 ) -> Group:
     """Report a long pause once per attempt and place, because work such as evaluation repeats."""
-    rank, place, text = describe_pause(ranks, stacks, silent)
+    rank, place, text = describe_pause(ranks, stacks, silence)
     has_stepped = any(report.step or report.updates for report in ranks)
     is_loading = is_unattached(group, ranks) and not has_stepped
     shortest_s = group.spec.timeouts.start_s if is_loading else MIN_PAUSE_S
-    if silent.age < shortest_s or place in group.log.pauses:
+    if silence.age < shortest_s or place in group.log.pauses:
         return group
     group = group.with_log(pauses=(*group.log.pauses, place)[-KEPT_PAUSES:])
     return group.with_event(now, EventReason.LONG_PAUSE, text, rank)

@@ -30,31 +30,35 @@ MOST_FAILED_WRITES = 6
 
 
 def must_save_copy(group: Group, now: float) -> bool:
-    """Return whether the holder cannot wait for a replacement, and saving may work."""
+    """Return whether the holder must write its copy to storage instead of awaiting a new node.
+
+    It must if its own node is in trouble, or if it has to go and no replacement is coming. That
+    does not apply if saving fails and a new node can take the copy.
+    """
     membership = group.membership
-    is_hopeless = not membership.spares and now - (membership.short_since or now) > GRANT_S
-    must_give_way = membership.copy.is_urgent or (membership.copy.must_go and is_hopeless)
+    no_node_is_coming = not membership.spares and now - (membership.short_since or now) > GRANT_S
+    must_give_way = membership.copy.is_urgent or (membership.copy.must_go and no_node_is_coming)
     return membership.needs_copy and must_give_way and not _prefers_new_node(group, now)
 
 
-def save_copy(group: Group, seen: GroupObservation, now: float) -> Transition:
+def save_copy(group: Group, observation: GroupObservation, now: float) -> Transition:
     """End the attempt once the holder has saved its copy.
 
     While it cannot, let a replacement fetch the copy instead.
     """
-    if not has_running_task(seen):
+    if not has_running_task(observation):
         if group.membership.lost and _prefers_new_node(group, now):
             return group.go(CoordinatorState.REPLACING, now)
         problem = _find_transient_problem(group)
-        if problem and not group.membership.lost:
-            return _fetch_again(group, now, problem)
+        if problem and not group.membership.lost:  # the job has its replacement node already
+            return _retry_fetch(group, now, problem)
         if problem and group.checkpointing.last_problem is not None:
-            return _write_again(group, now)
-    saving = save_final_checkpoint(group, seen, now)
-    if isinstance(saving, tuple):
-        return GroupDecision(group, saving, "WritingFinalCheckpoint", now + REPEAT_S)
-    lost = lose_group(group, now, Reason.NODE_LOST, _explain_end(group, now)).group
-    return replace(lost, since=group.since)  # its time to save does not start over
+            return _retry_write(group, now)
+    save_result = save_final_checkpoint(group, observation, now)
+    if isinstance(save_result, tuple):  # the actions of a save that is in progress
+        return GroupDecision(group, save_result, "WritingFinalCheckpoint", now + REPEAT_S)
+    lost_group = lose_group(group, now, Reason.NODE_LOST, _explain_end(group, now)).group
+    return replace(lost_group, since=group.since)  # the time limit for saving does not start over
 
 
 def _prefers_new_node(group: Group, now: float) -> bool:
@@ -65,14 +69,18 @@ def _prefers_new_node(group: Group, now: float) -> bool:
 
 
 def _find_transient_problem(group: Group) -> str | None:
-    """Return why the holder cannot save its copy, unless it has failed too often."""
+    """Return why the holder cannot save its copy for now.
+
+    Returns None if it can, or if it has failed so often that the job gives up the copy.
+    """
     if group.checkpointing.last_tries >= MOST_FAILED_WRITES:
         return None
     storage_problem = group.storage_wait.problem if group.storage_wait else None
     return group.checkpointing.last_problem or storage_problem
 
 
-def _fetch_again(group: Group, now: float, problem: str) -> GroupDecision:
+def _retry_fetch(group: Group, now: float, problem: str) -> GroupDecision:
+    """Restart after a pause, so that the replacement node tries again to fetch the copy."""
     text = (
         "the holder cannot save the copy either, so the replacement will try to get it again: "
         f"{problem}"
@@ -87,13 +95,15 @@ def _fetch_again(group: Group, now: float, problem: str) -> GroupDecision:
     )
 
 
-def _write_again(group: Group, now: float) -> Transition:
+def _retry_write(group: Group, now: float) -> Transition:
+    """Once the backoff is over, forget the last problem, so that the holder writes again."""
     if now < group.checkpointing.retry_at:
         return GroupDecision(group, (), "WaitingForReplacement", now + REPEAT_S)
     return replace(group, checkpointing=replace(group.checkpointing, last_problem=None))
 
 
 def _explain_end(group: Group, now: float) -> str:
+    """Return the message for an attempt that ends after its copy holder has tried to save."""
     if not group.membership.lost:
         return "the replacement could not get the job's copy, so a new attempt starts from storage"
     limit_s = group.spec.timeouts.replace_s

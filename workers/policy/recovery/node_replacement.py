@@ -67,11 +67,12 @@ BY_THE_SCRIPT = (*BY_THE_CODE, FailureClass.OUT_OF_MEMORY)
 # lost nodes
 
 
-def handle_lost_nodes(group: Group, seen: GroupObservation, now: float) -> Transition:
+def handle_lost_nodes(group: Group, observation: GroupObservation, now: float) -> Transition:
     """Replace lost nodes between generations, or end an attempt that has nothing worth keeping."""
     index = min(group.membership.lost)
-    verdict = lost_node_verdict(group, seen, index, now)
-    evidence = find_lost_nodes(group, seen, now)[index].evidence
+    verdict = lost_node_verdict(group, observation, index, now)
+    evidence = find_lost_nodes(group, observation, now)[index].evidence
+    # The open incident has blamed a symptom of this loss, so correct it.
     if group.recovery is not None and _follows_from_loss(group, verdict):
         group = amend_incident(
             group,
@@ -91,15 +92,16 @@ def handle_lost_nodes(group: Group, seen: GroupObservation, now: float) -> Trans
     if group.recovery is None:
         return handle_failure(group, now, verdict)
     if must_save_copy(group, now):
-        return _stop_waiting(
+        return _give_up_replacement(
             group, now, f"{evidence}, and the node with the copy of its state cannot keep that"
         )
     if group.stage is not CoordinatorState.REPLACING:
         group = group.go(CoordinatorState.REPLACING, now)
-    return replace_nodes(group, seen, now)
+    return replace_nodes(group, observation, now)
 
 
-def _stop_waiting(group: Group, now: float, why: str) -> Transition:
+def _give_up_replacement(group: Group, now: float, why: str) -> Transition:
+    """End the attempt. If only a copy holder has the state, let it write that to storage first."""
     if group.depends_on_holder:
         return group.go(CoordinatorState.SAVING, now)
     return lose_group(group, now, Reason.NODE_LOST, why)
@@ -108,8 +110,8 @@ def _stop_waiting(group: Group, now: float, why: str) -> Transition:
 def _has_lost_all_snapshots(group: Group) -> bool:
     """Return whether a job on several nodes has lost all that have its snapshots.
 
-    Several nodes rarely die together, so they will probably return. A new attempt then finds their
-    snapshots, and spares have none.
+    The attempt should then end. Several nodes rarely die together, so they will probably return. A
+    new attempt finds their snapshots, while spares have none.
     """
     has_lost_all = len(group.membership.lost) == len(group.spec.nodes) > 1
     return has_lost_all and group.may_hold_state and not group.membership.leaving
@@ -122,8 +124,10 @@ def _follows_from_loss(group: Group, verdict: FailureVerdict) -> bool:
     """
     assert group.recovery is not None
     incident = group.recovery.incident
-    related = incident.kind is FailureClass.UNKNOWN or incident.blamed_node in (None, verdict.node)
-    return related and incident.cause != verdict.cause and group.recovery.stopped_at is None
+    blames_no_other_node = incident.blamed_node in (None, verdict.node)
+    may_be_related = incident.kind is FailureClass.UNKNOWN or blames_no_other_node
+    is_still_stopping = group.recovery.stopped_at is None
+    return may_be_related and incident.cause != verdict.cause and is_still_stopping
 
 
 def needs_node_change(group: Group, now: float) -> bool:
@@ -134,9 +138,9 @@ def needs_node_change(group: Group, now: float) -> bool:
 
 
 def _failed_on_sick_node(group: Group, now: float) -> bool:
-    """Return whether a sick node caused the failure.
+    """Return whether the open incident blames a node with a known fault.
 
-    Restarting there would only use up the budget.
+    Restarting there would only use up the budget. After ``timeouts.replace_s``, we try it anyway.
     """
     if group.recovery is None or now - group.recovery.decided_at > group.spec.timeouts.replace_s:
         return False
@@ -144,51 +148,54 @@ def _failed_on_sick_node(group: Group, now: float) -> bool:
     return any(place.node_id == group.recovery.incident.blamed_node for place in sick)
 
 
-def replace_nodes(group: Group, seen: GroupObservation, now: float) -> Transition:
+def replace_nodes(group: Group, observation: GroupObservation, now: float) -> Transition:
     """Wait until no rank runs and enough nodes are ready, then change the active nodes."""
-    lost = find_lost_nodes(group, seen, now)
+    lost = find_lost_nodes(group, observation, now)
     if not lost and not needs_node_change(group, now):  # the node is back
         if group.recovery is not None and not group.membership.is_untried:
             group = amend_incident(group, action=FollowUp.RESTART)
         return group.go(CoordinatorState.STOPPING, now)
-    running = [agent for agent in seen.agents if not _has_stopped(group, agent, lost)]
+    running_agents = [agent for agent in observation.agents if not _has_stopped(group, agent, lost)]
     waited_s = now - group.since
-    limit_s = group.spec.timeouts.replace_s
-    if running and waited_s > max(limit_s, STOP_LIMIT_S):
-        names = format_node_names(group, running)
+    replace_s = group.spec.timeouts.replace_s
+    if running_agents and waited_s > max(replace_s, STOP_LIMIT_S):
+        names = format_node_names(group, running_agents)
         text = f"these nodes did not confirm the end of their ranks: {names}"
         return lose_group(group, now, Reason.NODE_LOST, text)
-    if running:
+    if running_agents:
         return GroupDecision(
             group, (StopRanks(group.generation.number),), "StoppingRanks", now + REPEAT_S
         )
-    if _needs_lost_nodes(group, seen):
-        return _await_lost_nodes(group, seen, now)
-    verdict = _judge_changed_input(seen, now)
+    if _needs_lost_nodes(group, observation):
+        return _await_lost_nodes(group, observation, now)
+    verdict = _judge_changed_input(observation, now)
     if verdict is not None:
-        return handle_unready_nodes(group, seen, now, verdict)
+        return handle_unready_nodes(group, observation, now, verdict)
     chosen = choose_active_nodes(group, now)
     if chosen is not None and chosen != group.spec.nodes:
         for place in group.spec.nodes:
             if place.index in lost and lost[place.index].shunned:
                 group = shun_node(group, place, now)
         group = _activate_nodes(group, chosen, now).go(CoordinatorState.STOPPING, now)
-        # Not handled at once: the observation still shows the old nodes.
+        # Return a decision, so that the next stage gets a new observation. This one still shows
+        # the old nodes.
         return GroupDecision(group, (), "LineupChanged", now)
     expected_size = len(group.spec.nodes) - len(lost) + len(group.membership.spares)
-    enough_coming = expected_size >= list_allowed_sizes(group)[-1]
-    if chosen is None and waited_s > limit_s and not enough_coming:
+    smallest_size = list_allowed_sizes(group)[-1]
+    if chosen is None and waited_s > replace_s and expected_size < smallest_size:
         text = (
-            f"no replacement was free within timeouts.replace_s = {limit_s:g} s, "
+            f"no replacement was free within timeouts.replace_s = {replace_s:g} s, "
             "so the job frees its other nodes"
         )
-        return _stop_waiting(group, now, text)
+        return _give_up_replacement(group, now, text)
     return GroupDecision(group, (), "WaitingForReplacement", now + REPEAT_S)
 
 
-def _judge_changed_input(seen: GroupObservation, now: float) -> FailureVerdict | None:
+def _judge_changed_input(observation: GroupObservation, now: float) -> FailureVerdict | None:
     """Return a verdict if a new node has found that an input of the job has changed."""
-    changed = [agent.status for agent in seen.others if agent.status and agent.status.input_changed]
+    changed = [
+        agent.status for agent in observation.others if agent.status and agent.status.input_changed
+    ]
     if not changed or not changed[0].problem:
         return None
     evidence = f"the replacement node cannot prepare the job: {changed[0].problem}"
@@ -202,29 +209,34 @@ def _judge_changed_input(seen: GroupObservation, now: float) -> FailureVerdict |
     )
 
 
-def _needs_lost_nodes(group: Group, seen: GroupObservation) -> bool:
-    """Return whether the network may have cut off several nodes that the newest state needs."""
+def _needs_lost_nodes(group: Group, observation: GroupObservation) -> bool:
+    """Return whether the network may have cut off several nodes that the newest state needs.
+
+    Waiting for them is then better than going back to a checkpoint.
+    """
     membership = group.membership
+    # Parity makes up for one node, and draining nodes are not expected back.
     if len(membership.lost) < 2 or membership.lost <= membership.draining:
         return False
     if membership.is_untried or not group.may_hold_state:
         return False
-    others = tuple(agent for agent in seen.agents if agent.index not in membership.lost)
-    statuses = [agent.status for agent in others if agent.status]
-    newest = max((held.step for status in statuses for held in status.holdings), default=0)
-    unsaved = newest - (group.checkpoint_step or group.spec.committed_step)
-    is_cut = any(status.broken_links for status in statuses)
-    if not is_cut or unsaved <= FEW_STEPS:
+    survivors = tuple(agent for agent in observation.agents if agent.index not in membership.lost)
+    statuses = [agent.status for agent in survivors if agent.status]
+    steps = (snapshot.step for status in statuses for snapshot in status.holdings)
+    unsaved_steps = max(steps, default=0) - (group.checkpoint_step or group.spec.committed_step)
+    has_broken_links = any(status.broken_links for status in statuses)
+    if not has_broken_links or unsaved_steps <= FEW_STEPS:
         return False
-    return find_state_in_memory(group, replace(seen, agents=others)) is None
+    return find_state_in_memory(group, replace(observation, agents=survivors)) is None
 
 
-def _await_lost_nodes(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
-    """Wait for nodes that are still in the cluster.
+def _await_lost_nodes(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
+    """Wait a while for cut-off nodes with needed state, then end the attempt.
 
-    The others return with a new id, and only a new attempt finds their snapshots.
+    Waiting helps only for nodes that are still in the cluster. The others return with a new id, and
+    only a new attempt finds their snapshots.
     """
-    lost = [agent for agent in seen.agents if agent.index in group.membership.lost]
+    lost = [agent for agent in observation.agents if agent.index in group.membership.lost]
     limit_s = min(CUT_OFF_S, group.spec.timeouts.replace_s)
     if not all(agent.node_lost for agent in lost) and now - group.since < limit_s:
         return GroupDecision(group, (), "WaitingForNetwork", now + REPEAT_S)
@@ -236,6 +248,7 @@ def _await_lost_nodes(group: Group, seen: GroupObservation, now: float) -> Group
 
 
 def _has_stopped(group: Group, agent: AgentObservation, lost: dict[int, NodeLoss]) -> bool:
+    """Return whether a node's ranks have ended, and cannot start again in this generation."""
     if agent.index in lost:
         return lost[agent.index].ranks_ended
     status = agent.status
@@ -243,51 +256,50 @@ def _has_stopped(group: Group, agent: AgentObservation, lost: dict[int, NodeLoss
 
 
 def _activate_nodes(group: Group, chosen: ActiveNodes, now: float) -> Group:
+    """Make ``chosen`` the active nodes, and record the change for the user.
+
+    Outgoing nodes that can hand over state become leaving ones. The others are retired.
+    """
     membership = group.membership
     before = group.spec.nodes
     staying = set(before) & set(chosen)
-    out = [place for place in before if place not in staying]
-    new = [place for place in chosen if place not in staying]
-    changes = "; ".join(
-        f"{what}: {_names(places)}" for what, places in (("out", out), ("in", new)) if places
-    )
-    if len(chosen) == len(before):
-        action = FollowUp.REPLACE
-        text = changes
-    else:
+    outgoing = [place for place in before if place not in staying]
+    incoming = [place for place in chosen if place not in staying]
+    changes = (("out", outgoing), ("in", incoming))
+    text = "; ".join(f"{word}: {_join_labels(places)}" for word, places in changes if places)
+    action = FollowUp.REPLACE
+    if len(chosen) != len(before):
         action = FollowUp.RESIZE
-        text = f"from {len(before)} to {len(chosen)} nodes; {changes}"
+        text = f"from {len(before)} to {len(chosen)} nodes; {text}"
     if group.recovery is not None:
         incident = group.recovery.incident
-        # The monitor may be slower than a rank's crash.
-        faults = [fault for fault in _faults(group, out) if fault not in incident.message]
-        group = amend_incident(
-            group,
-            action=action,
-            action_reason=text,
-            hint="; ".join(filter(None, (incident.hint, *faults))),
-        )
+        # A node's monitor may have found its fault only after a rank had crashed there.
+        faults = _describe_faults(group, outgoing)
+        new_faults = [fault for fault in faults if fault not in incident.message]
+        hint = "; ".join(filter(None, (incident.hint, *new_faults)))
+        group = amend_incident(group, action=action, action_reason=text, hint=hint)
     uses_object_store = "://" in group.spec.storage_url.removeprefix("file://")
     if membership.lost and group.may_hold_state and uses_object_store:
         group = group.with_event(now, EventReason.WORK_SKIPPED, FILES_LOST)
     with_state = []
     if not group.depends_on_holder:
-        with_state = [place for place in out if place.index not in membership.lost]
+        with_state = [place for place in outgoing if place.index not in membership.lost]
     group = group.with_membership(
-        spares=tuple(spare for spare in membership.spares if spare.place not in new),
+        spares=tuple(spare for spare in membership.spares if spare.place not in incoming),
         leaving=(*membership.leaving, *with_state),
-        retired=(*membership.retired, *(place for place in out if place not in with_state)),
+        retired=(*membership.retired, *(place for place in outgoing if place not in with_state)),
         lost=frozenset(),
         last_trained_size=membership.last_trained_size or len(before),
     )
-    checkpointing = group.checkpointing.without_last_tries()  # of a copy holder that could not save
+    # The new nodes get a fresh start: forget failed fetches, and a copy holder's failed saves.
+    checkpointing = group.checkpointing.without_last_tries()
     group = replace(
         group, spec=replace(group.spec, nodes=chosen), unfetched=(), checkpointing=checkpointing
     )
     return group.with_event(now, EventReason.NODES_CHANGED, text)
 
 
-def _faults(group: Group, places: list[NodePlace]) -> list[str]:
+def _describe_faults(group: Group, places: list[NodePlace]) -> list[str]:
     sick = group.membership.sick
     return [
         f"node {place.label} has a fault: {sick[place.index].rstrip('.')}"
@@ -297,24 +309,25 @@ def _faults(group: Group, places: list[NodePlace]) -> list[str]:
 
 
 def _find_drill(group: Group, places: list[NodePlace]) -> str | None:
-    """Return the name of the drill if the faults of all these nodes are only played back."""
+    """Return the drill's name if a drill has faked the faults of all these nodes, else None."""
     is_recorded = all(
         group.membership.sick.get(place.index, "").endswith(RECORDED_MARK) for place in places
     )
     return "recorded_device" if is_recorded else None
 
 
-def _names(places: list[NodePlace]) -> str:
+def _join_labels(places: list[NodePlace]) -> str:
     return ", ".join(place.label for place in places)
 
 
 def handle_rank_failure(group: Group, now: float, verdict: FailureVerdict) -> GroupDecision:
-    """Handle a failed rank.
+    """Correct the verdict on a failed rank by what we know about the nodes, then handle it.
 
-    Its script is not to blame on a sick node, or right after a resize. Then we don't use that size
-    again.
+    The script is not to blame on a sick node. Neither is it right after a resize, and then we don't
+    use that size again. If a node's hardware keeps failing, the attempt ends.
     """
     size = len(group.spec.nodes)
+    has_just_resized = group.membership.last_trained_size not in (None, size)
     blamed = group.report_of(verdict.rank)
     if verdict.kind in BY_THE_CODE and blamed and _seems_sick(group, blamed.place):
         drill = verdict.drill or _find_drill(group, [blamed.place])
@@ -327,7 +340,7 @@ def handle_rank_failure(group: Group, now: float, verdict: FailureVerdict) -> Gr
         )
     elif has_started_small(group) and verdict.kind in BY_THE_SCRIPT:
         return end_undersized_group(group, now, f"its script failed: {verdict.evidence}")
-    elif group.membership.last_trained_size not in (None, size) and verdict.kind in BY_THE_SCRIPT:
+    elif has_just_resized and verdict.kind in BY_THE_SCRIPT:
         group = group.with_membership(failed_sizes=group.membership.failed_sizes | {size})
         evidence = (
             f"the script cannot continue with a world size of {group.spec.world_size}: "
@@ -341,7 +354,7 @@ def handle_rank_failure(group: Group, now: float, verdict: FailureVerdict) -> Gr
             evidence=evidence,
         )
     is_hardware = verdict.cause == FailureCause.HARDWARE
-    if is_hardware and blamed and _stays_broken(group, blamed.place, now):
+    if is_hardware and blamed and _is_persistently_broken(group, blamed.place, now):
         text = (
             f"node {blamed.place.label} keeps failing, so the job needs other nodes: "
             f"{verdict.evidence}"
@@ -352,24 +365,25 @@ def handle_rank_failure(group: Group, now: float, verdict: FailureVerdict) -> Gr
     return handle_failure(group, now, verdict)
 
 
-def _stays_broken(group: Group, place: NodePlace, now: float) -> bool:
-    """Return whether restarts have not helped, and no drain has come.
+def _is_persistently_broken(group: Group, place: NodePlace, now: float) -> bool:
+    """Return whether a node's hardware keeps failing, though nothing has drained the node.
 
-    A monitor misses some faults, and a check moves no job.
+    Its monitor gets MONITOR_S from the first failure to notice. It misses some faults, though, and
+    a failed health check moves no job.
     """
     if place.index in group.membership.draining or not group.history.incidents:
         return False
     if not _blames_hardware(group.history.incidents[-1], place):
         return False
-    repeats = []  # newest first
+    hardware_failures = []  # in a row and without a new step, newest first
     for failure in reversed(group.history.failures):
         if failure.cause != FailureCause.HARDWARE or failure.step != group.progress.reached_step:
             break
-        repeats.append(failure)
-    if not repeats:
+        hardware_failures.append(failure)
+    if not hardware_failures:
         return False
-    is_last_try = len(repeats) + 1 >= TABLE[FailureClass.INFRASTRUCTURE].same
-    return now - repeats[-1].at >= MONITOR_S or is_last_try
+    is_last_try = len(hardware_failures) + 1 >= TABLE[FailureClass.INFRASTRUCTURE].same
+    return now - hardware_failures[-1].at >= MONITOR_S or is_last_try
 
 
 def _seems_sick(group: Group, place: NodePlace) -> bool:
@@ -391,22 +405,27 @@ def _blames_hardware(incident: Incident, place: NodePlace) -> bool:
 
 
 def begin_move(
-    group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float
+    group: Group, observation: GroupObservation, ranks: tuple[RankReport, ...], now: float
 ) -> tuple[Group, tuple[CoordinatorAction, ...]]:
-    """Ask training ranks to pause for better nodes, or to vacate.
+    """Ask training ranks to pause, if better nodes are ready or the group must give up its nodes.
 
-    Ranks without snapshots get SIGTERM, so that they can save.
+    Ranks without snapshots get SIGTERM instead, so that they can save. The order is repeated until
+    ``finish_move`` stops them.
     """
     if group.generation.move is None:
         if group.membership.should_vacate:
-            group = refuse_early(group, seen, now)
-        chosen = () if group.membership.should_vacate else _find_better_nodes(group, seen, now)
-        if chosen is None or has_running_task(seen) or any(rank.ended_at for rank in ranks):
+            group = refuse_early(group, observation, now)
+        # No nodes: the group gives up all. None: there is no reason to move.
+        chosen = (
+            () if group.membership.should_vacate else _find_better_nodes(group, observation, now)
+        )
+        if chosen is None or has_running_task(observation) or any(rank.ended_at for rank in ranks):
             return group, ()
         step = choose_future_step(ranks) if _can_pause(ranks) else None
         how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
         text = f"{_explain_move(group)}, so {how}"
-        move = PlannedMove(now, step, save=0 < len(chosen) < len(group.spec.nodes))
+        is_shrinking = 0 < len(chosen) < len(group.spec.nodes)
+        move = PlannedMove(now, step, save=is_shrinking)
         group = group.with_generation(move=move).with_event(now, EventReason.NODES_CHANGING, text)
     generation = group.generation
     assert generation.move is not None
@@ -429,33 +448,35 @@ def _can_pause(ranks: Iterable[RankReport]) -> bool:
     return all(rank.restored_at and not rank.has_stepped_down for rank in ranks)
 
 
-def _find_better_nodes(group: Group, seen: GroupObservation, now: float) -> ActiveNodes | None:
-    """Return active nodes that are worth a restart.
-
-    Growing is not, if ranks may lack the memory for a snapshot.
-    """
-    is_optional = group.membership.short_since is None
-    if is_optional and (not group.membership.spares or lacks_snapshot_memory(seen)):
+def _find_better_nodes(
+    group: Group, observation: GroupObservation, now: float
+) -> ActiveNodes | None:
+    """Return other active nodes that are worth a restart, or None to stay on the current ones."""
+    is_optional = group.membership.short_since is None  # no active node is lost or draining
+    # An optional move needs spares, and is too risky if ranks may lack the memory for a snapshot.
+    if is_optional and (not group.membership.spares or lacks_snapshot_memory(observation)):
         return None
     chosen = choose_active_nodes(group, now)
-    is_trial = is_optional and len(chosen or ()) == len(group.spec.nodes)
-    # Such a trial would lose work, so it waits for the next failure.
-    if is_trial and (group.log.doubts or not _can_pause(group.ranks)):
+    # Swapping out a node that only seems slow or unreliable must lose no work. If it might, the
+    # swap waits for the next failure.
+    is_optional_swap = is_optional and len(chosen or ()) == len(group.spec.nodes)
+    if is_optional_swap and (group.log.doubts or not _can_pause(group.ranks)):
         return None
     return None if chosen == group.spec.nodes else chosen
 
 
 def finish_move(
-    group: Group, seen: GroupObservation, ranks: tuple[RankReport, ...], now: float
+    group: Group, observation: GroupObservation, ranks: tuple[RankReport, ...], now: float
 ) -> Transition | None:
-    """Stop the ranks once they have paused, or exited after SIGTERM.
+    """Stop the ranks of a planned move once they have paused, or exited after SIGTERM.
 
-    None: they are still training.
+    Returns None while they still train.
     """
-    # None with paused ranks if the previous coordinator died before it saved its decision.
+    # Ranks may pause without a known move: at a rung, or if the previous coordinator died before
+    # it saved its decision.
     move = group.generation.move
     stopped_at = now
-    if move is not None and move.step is None:
+    if move is not None and move.step is None:  # the ranks got SIGTERM
         stopped_at = move.at
         is_running = any(rank.ended_at is None for rank in ranks)
         if is_running and now < move.at + grace_period(group.spec.timeouts.grace_s, ranks):
@@ -465,8 +486,9 @@ def finish_move(
     elif not _have_paused(ranks, now):
         return None
     elif move is not None and move.save:
-        statuses = [agent.status for agent in seen.agents if agent.status]
-        if has_running_task(seen) or find_common_pin(statuses, len(ranks))[0]:
+        statuses = [agent.status for agent in observation.agents if agent.status]
+        pinned_step, _ = find_common_pin(statuses, len(ranks))
+        if has_running_task(observation) or pinned_step:  # the checkpoint is not finished yet
             return GroupDecision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
     if group.membership.should_vacate or is_at_rung(group):
         return group.stop_training(CoordinatorState.SAVING, now)
@@ -491,7 +513,7 @@ def _blame_sick_nodes(group: Group, stopped_at: float, now: float) -> Group:
         FailureClass.INFRASTRUCTURE,
         FailureCause.SICK_NODE,
         rank=None,
-        evidence="; ".join(_faults(group, sick)),
+        evidence="; ".join(_describe_faults(group, sick)),
         signature="sick_node",
         at=stopped_at,
     )
@@ -505,15 +527,17 @@ def _blame_sick_nodes(group: Group, stopped_at: float, now: float) -> Group:
 
 
 def _have_paused(ranks: tuple[RankReport, ...], now: float) -> bool:
-    """Return whether no more ranks will pause.
+    """Return whether some ranks have paused, and no more will.
 
-    We wait for one that is still working on the step, for example in an evaluation.
+    We wait for a rank that is still working on the step, for example in an evaluation. One that
+    finished the step over PAUSE_S ago and has not paused has missed the request.
     """
-    paused = [rank.step or 0 for rank in ranks if rank.phase is RankPhase.PAUSED]
-    others = (rank for rank in ranks if rank.phase is not RankPhase.PAUSED)
-    if not paused:
+    paused_steps = [rank.step or 0 for rank in ranks if rank.phase is RankPhase.PAUSED]
+    if not paused_steps:
         return False
-    first = min(paused)
+    pause_step = min(paused_steps)
+    unpaused = (rank for rank in ranks if rank.phase is not RankPhase.PAUSED)
     return all(
-        (rank.step or 0) >= first and now - (rank.step_at or now) > PAUSE_S for rank in others
+        (rank.step or 0) >= pause_step and now - (rank.step_at or now) > PAUSE_S
+        for rank in unpaused
     )

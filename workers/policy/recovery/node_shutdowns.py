@@ -24,64 +24,77 @@ HEAD = "the cluster's head is shutting down"
 
 
 def follow_shutdowns(
-    group: Group, seen: GroupObservation, now: float
+    group: Group, observation: GroupObservation, now: float
 ) -> tuple[Group, GroupObservation]:
-    """Return the group, and the observation with a grant that also leaves nodes that shut down."""
-    if not seen.shutdowns:
-        return group, seen
+    """Amend the server's grant so that the group leaves the nodes that shut down.
+
+    Returns the group, and the observation with that grant.
+    """
+    if not observation.shutdowns:
+        return group, observation
     membership = group.membership
-    last = Grant(
+    # A new coordinator may have no grant yet, so rebuild the last one from the saved state.
+    grant = observation.grant or Grant(
         draining=membership.draining,
         sick=membership.sick,
         vacate=membership.vacate,
         unwanted=membership.unwanted,
+        copy_holder=membership.copy.granted,
     )
-    grant = seen.grant or replace(last, copy_holder=membership.copy.granted)
-    stopping = {place.index for place in group.members if place.node_id in seen.shutdowns}
-    stopping -= membership.copy.indexes
+    stopping = {place.index for place in group.members if place.node_id in observation.shutdowns}
+    stopping -= membership.copy.indexes  # ``copy_holders`` deals with those
     grant = replace(grant, draining=grant.draining | stopping)
-    if _find_pressing(group, seen):
-        grant = replace(grant, vacate=_choose_vacate(group, seen, grant, now))
+    if _list_pressing_shutdowns(group, observation):
+        grant = replace(grant, vacate=_choose_vacate(group, observation, grant, now))
+        # A group that could not save, and so trains on, tries again after a while.
         is_training = group.stage is CoordinatorState.TRAINING and not membership.lost
         if membership.refusal and is_training and now - group.since > RETRY_S:
             group = group.with_membership(refusal="")
-    return group, replace(seen, grant=grant)
+    return group, replace(observation, grant=grant)
 
 
-def _find_pressing(group: Group, seen: GroupObservation) -> list[NodeShutdown]:
+def _list_pressing_shutdowns(group: Group, observation: GroupObservation) -> list[NodeShutdown]:
     """Return the shutdowns of the head and of the active nodes."""
-    if not seen.shutdowns:
+    if not observation.shutdowns:
         return []
     active_ids = {place.node_id for place in group.spec.nodes}
     return [
         shutdown
-        for node_id, shutdown in seen.shutdowns.items()
+        for node_id, shutdown in observation.shutdowns.items()
         if shutdown.is_head or node_id in active_ids
     ]
 
 
-def _choose_vacate(group: Group, seen: GroupObservation, grant: Grant, now: float) -> Vacate | None:
-    pressing = _find_pressing(group, seen)
-    known = group.membership.vacate
-    if _awaits_inherited_state(group, seen):
+def _choose_vacate(
+    group: Group, observation: GroupObservation, grant: Grant, now: float
+) -> Vacate | None:
+    """Decide whether the group saves and ends (``whole``), or only leaves the nodes that stop.
+
+    While it is too early to decide, this returns the request in the ``grant``, which may be None.
+    """
+    shutdowns = _list_pressing_shutdowns(group, observation)
+    previous = group.membership.vacate
+    if _awaits_inherited_state(group, observation):
         return grant.vacate
-    if known is not None and known.whole and known.urgent:
-        return known
-    if any(shutdown.is_head for shutdown in pressing):
+    if previous is not None and previous.whole and previous.urgent:  # that decision is final
+        return previous
+    if any(shutdown.is_head for shutdown in shutdowns):
         return Vacate(HEAD, whole=True, urgent=True)
-    name = next(place.label for place in group.spec.nodes if place.node_id in seen.shutdowns)
+    name = next(place.label for place in group.spec.nodes if place.node_id in observation.shutdowns)
     why = f"node {name} is shutting down"
-    is_late = any(now >= _move_by(group, shutdown) for shutdown in pressing)
-    if group.first or is_late or (grant.vacate is not None and grant.vacate.whole):
+    is_too_late_to_move = any(now >= _compute_move_deadline(group, each) for each in shutdowns)
+    server_wants_end = grant.vacate is not None and grant.vacate.whole
+    if group.first or is_too_late_to_move or server_wants_end:
         return Vacate(why, whole=True, urgent=True)
-    if all(now - shutdown.since < GRANT_S for shutdown in pressing):
-        return grant.vacate
+    if all(now - shutdown.since < GRANT_S for shutdown in shutdowns):
+        return grant.vacate  # the server may still grant other nodes
     spares = {spare.place.index for spare in group.membership.spares}
-    usable = {*group.spec.active_indexes, *spares} - grant.draining - group.membership.lost
-    return Vacate(why, whole=len(usable) < list_allowed_sizes(group)[-1], urgent=True)
+    usable_nodes = {*group.spec.active_indexes, *spares} - grant.draining - group.membership.lost
+    smallest_size = list_allowed_sizes(group)[-1]
+    return Vacate(why, whole=len(usable_nodes) < smallest_size, urgent=True)
 
 
-def _awaits_inherited_state(group: Group, seen: GroupObservation) -> bool:
+def _awaits_inherited_state(group: Group, observation: GroupObservation) -> bool:
     """Return whether the nodes may keep snapshots of a lost attempt.
 
     The group can save these only after it has launched from them.
@@ -89,74 +102,86 @@ def _awaits_inherited_state(group: Group, seen: GroupObservation) -> bool:
     has_launched = group.generation.number >= group.spec.first_generation
     if group.spec.inherits is None or has_launched or group.membership.lost:
         return False
-    return has_inherited(group, seen) or any(agent.status is None for agent in seen.agents)
+    return has_inherited(group, observation) or any(
+        agent.status is None for agent in observation.agents
+    )
 
 
-def _saving_s(group: Group) -> float:
+def _estimate_save_s(group: Group) -> float:
+    """Return the seconds to reserve for saving: two writes like the last one, and a margin."""
     checkpoints = group.stored.checkpoints
     write_s = checkpoints[-1].write_seconds if checkpoints else 0.0
     return MARGIN_S + 2 * write_s
 
 
-def _move_by(group: Group, shutdown: NodeShutdown) -> float:
-    """Return until when a move may begin.
+def _compute_move_deadline(group: Group, shutdown: NodeShutdown) -> float:
+    """Return the last time at which a move may begin. After that, the group must save and end.
 
-    Most of the time is kept for the steps until a pause, and for a first, unmeasured save.
+    A move gets only a quarter of the time that saving leaves. The rest is kept for the steps until
+    a pause, and for a first save, whose duration is unknown.
     """
-    spare_s = shutdown.deadline - shutdown.since - _saving_s(group)
-    return shutdown.since + min(MOVE_S, spare_s / 4)
+    available_s = shutdown.deadline - shutdown.since - _estimate_save_s(group)
+    return shutdown.since + min(MOVE_S, available_s / 4)
 
 
-def must_save_now(group: Group, seen: GroupObservation, now: float) -> bool:
-    """Return whether to stop the ranks without waiting for a pause.
+def must_save_now(group: Group, observation: GroupObservation, now: float) -> bool:
+    """Return whether a shutdown should stop the ranks now, without waiting for them to pause.
 
-    We don't wait if they have not begun to train, or if their step takes too long.
+    It does if they have not begun to train, or if they have snapshots and half of the time is over.
     """
-    pressing = _find_pressing(group, seen)
-    if not pressing or not group.membership.should_vacate:
+    shutdowns = _list_pressing_shutdowns(group, observation)
+    if not shutdowns or not group.membership.should_vacate:
         return False
-    if group.stage is not CoordinatorState.TRAINING or is_awaiting_state(group, seen):
+    if group.stage is not CoordinatorState.TRAINING or is_awaiting_state(group, observation):
         return False
-    ranks = list_rank_reports(group, seen)
+    ranks = list_rank_reports(group, observation)
     if any(rank.ended_at is not None for rank in ranks):
         return False
-    if not any(rank.restored_at for rank in ranks):
+    if not any(rank.restored_at for rank in ranks):  # they are starting, or have no snapshots
         if group.generation.training or group.membership.is_untried:
             return False
-        return not has_own_progress(group, seen)
+        return not has_own_progress(group, observation)
     has_snapshots = all(rank.restored_at and not rank.has_stepped_down for rank in ranks)
-    is_half_over = any(now >= (shutdown.since + shutdown.deadline) / 2 for shutdown in pressing)
+    is_half_over = any(now >= (shutdown.since + shutdown.deadline) / 2 for shutdown in shutdowns)
     return has_snapshots and is_half_over
 
 
-def has_own_progress(group: Group, seen: GroupObservation) -> bool:
-    """Return whether a shutdown ends ranks whose steps only the script can save.
+def has_own_progress(group: Group, observation: GroupObservation) -> bool:
+    """Return whether a shutdown ends ranks that have made steps without snapshots.
 
-    They need SIGTERM even if those steps are repeated.
+    Only the script can save such steps. So the ranks need SIGTERM, even if the steps are repeated
+    ones.
     """
     membership = group.membership
-    if not _find_pressing(group, seen) or not membership.should_vacate or membership.is_untried:
+    if (
+        not _list_pressing_shutdowns(group, observation)
+        or not membership.should_vacate
+        or membership.is_untried
+    ):
         return False
     return any(
         rank.step_at and (rank.has_stepped_down or not rank.restored_at)
-        for rank in list_rank_reports(group, seen)
+        for rank in list_rank_reports(group, observation)
     )
 
 
-def would_strand_files(group: Group, seen: GroupObservation) -> bool:
+def would_strand_files(group: Group, observation: GroupObservation) -> bool:
     """Return whether a node that shuts down still retries an upload of the script's files."""
-    retrying = (agent for agent in seen.agents if agent.status and agent.status.retries_files)
-    return any(group.place(agent.index).node_id in seen.shutdowns for agent in retrying)
+    retrying = (
+        agent for agent in observation.agents if agent.status and agent.status.retries_files
+    )
+    return any(group.place(agent.index).node_id in observation.shutdowns for agent in retrying)
 
 
-def have_all_ranks_ended(group: Group, seen: GroupObservation) -> bool:
+def have_all_ranks_ended(group: Group, observation: GroupObservation) -> bool:
     """Return whether the group has ended, and all nodes confirm that no rank runs or will start."""
     result = group.result
     if group.stage is not CoordinatorState.ENDED or result.is_outdated or result.outcome is None:
         return False
+    # An attempt that has never launched has no ranks. That counts only if it gave up its nodes.
     if group.generation.number < group.spec.first_generation:
         return group.membership.should_vacate
     return all(
         agent.status and agent.status.stopped and agent.status.fenced >= group.generation.number
-        for agent in seen.agents
+        for agent in observation.agents
     )

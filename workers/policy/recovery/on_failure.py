@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass, FollowUp, Outcome, RankReport
+from workers.policy.diagnosis.gpu_faults import EXCERPT_CHARS
 from workers.policy.diagnosis.incidents import amend_incident, new_incident, put_incident
 from workers.policy.diagnosis.verdict import OUR_BUG, FailureVerdict
 from workers.policy.integrity.second_try import revoke_skip
@@ -27,9 +28,11 @@ from workers.policy.shutdown import STOP_LIMIT_S, end_after_failure, lose_group
 LAUNCH_S = 180.0  # generous, because a busy machine forks slowly
 
 
-def judge_launcher_crash(group: Group, seen: GroupObservation, now: float) -> FailureVerdict | None:
+def judge_launcher_crash(
+    group: Group, observation: GroupObservation, now: float
+) -> FailureVerdict | None:
     """Return a verdict if KeepStep's own code has crashed in a launcher or a rendezvous store."""
-    for agent in seen.agents:
+    for agent in observation.agents:
         status = agent.status
         if status and status.error is not None and status.error.is_internal:
             evidence = (
@@ -48,32 +51,38 @@ def judge_launcher_crash(group: Group, seen: GroupObservation, now: float) -> Fa
     return None
 
 
-def judge_start_problem(group: Group, seen: GroupObservation, now: float) -> FailureVerdict | None:
-    """Return why a node cannot get ready.
+def judge_start_problem(
+    group: Group, observation: GroupObservation, now: float
+) -> FailureVerdict | None:
+    """Return a verdict if a node reports that it cannot get ready, else None.
 
-    The user is to blame for errors in the code, and if several nodes all fail with code that has
-    never started before. Otherwise other nodes may work.
+    The user is to blame for errors in the code, if several nodes all fail with code that has never
+    started before, and if all refuse the job's own new storage. Otherwise other nodes may work.
     """
     problems = [
         (agent.index, agent.status)
-        for agent in seen.agents
+        for agent in observation.agents
         if agent.status and agent.status.problem
     ]
     if not problems:
         return None
     kinds = [status.problem_kind for _, status in problems]
     has_user_error = FailureClass.USER in kinds
-    index, status = problems[kinds.index(FailureClass.USER) if has_user_error else 0]
-    fails_everywhere = len(problems) > 1 and kinds.count(FailureClass.UNKNOWN) == len(seen.agents)
+    shown_position = kinds.index(FailureClass.USER) if has_user_error else 0
+    index, status = problems[shown_position]
+    fails_everywhere = len(problems) > 1 and kinds.count(FailureClass.UNKNOWN) == len(
+        observation.agents
+    )
     has_never_started = group.first and group.spec.first_generation == 0
-    all_refused = all(agent.status and agent.status.storage_refused for agent in seen.agents)
+    all_refused = all(agent.status and agent.status.storage_refused for agent in observation.agents)
     wrong_storage = group.storage_is_untried and all_refused
     if has_user_error or (fails_everywhere and has_never_started) or wrong_storage:
         kind = FailureClass.USER
     else:
         kind = FailureClass.INFRASTRUCTURE
     if status.preparing:
-        # This gives the node no strike, or an outage of a package index would cordon healthy nodes.
+        # This cause does not count against the node. Otherwise an outage of a package index would
+        # cordon healthy nodes.
         cause = FailureCause.CANNOT_PREPARE
         what = "prepare the job"
     else:
@@ -105,10 +114,12 @@ def start_timeout_verdict(group: Group, now: float) -> FailureVerdict:
     )
 
 
-def list_unready_agents(seen: GroupObservation) -> list[AgentObservation]:
+def list_unready_agents(observation: GroupObservation) -> list[AgentObservation]:
     """Return the agents that report a problem. If none does, return all that are not ready."""
-    problems = [agent for agent in seen.agents if agent.status and agent.status.problem]
-    return problems or [agent for agent in seen.agents if not (agent.status and agent.status.ready)]
+    problems = [agent for agent in observation.agents if agent.status and agent.status.problem]
+    return problems or [
+        agent for agent in observation.agents if not (agent.status and agent.status.ready)
+    ]
 
 
 def launch_timeout_verdict(now: float) -> FailureVerdict:
@@ -123,23 +134,25 @@ def launch_timeout_verdict(now: float) -> FailureVerdict:
     )
 
 
-def find_node_failure(group: Group, seen: GroupObservation, now: float) -> FailureVerdict | None:
+def find_node_failure(
+    group: Group, observation: GroupObservation, now: float
+) -> FailureVerdict | None:
     """Return a verdict if this generation has lost a node, an agent or a link.
 
     An agent that has restarted counts as lost.
     """
     if group.membership.lost:
-        return lost_node_verdict(group, seen, min(group.membership.lost), now)
+        return lost_node_verdict(group, observation, min(group.membership.lost), now)
     restarted = [
         agent
-        for agent in seen.agents
+        for agent in observation.agents
         if agent.status and agent.status.incarnation != group.incarnations.get(agent.index)
     ]
-    away = list_lost_agents(seen, now) or restarted
-    if away:
-        return _agent_verdict(group, away[0], now)
+    lost_agents = list_lost_agents(observation, now) or restarted
+    if lost_agents:
+        return _judge_lost_agent(group, lost_agents[0], now)
     if group.stage in (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING):
-        return _network_verdict(group, seen, now)
+        return _judge_broken_link(group, observation, now)
     return None
 
 
@@ -148,10 +161,11 @@ def format_node_names(group: Group, agents: Iterable[AgentObservation]) -> str:
 
 
 def lost_node_verdict(
-    group: Group, seen: GroupObservation, index: int, now: float
+    group: Group, observation: GroupObservation, index: int, now: float
 ) -> FailureVerdict:
-    agent = next(agent for agent in seen.agents if agent.index == index)
-    loss = find_lost_nodes(group, seen, now)[index]
+    """Return the verdict on the lost node ``index``. It blames the network if a link has failed."""
+    agent = next(agent for agent in observation.agents if agent.index == index)
+    loss = find_lost_nodes(group, observation, now)[index]
     evidence = loss.evidence + _describe_activity(group)
     if loss.shunned:  # either end of the link may be at fault
         return FailureVerdict(
@@ -162,7 +176,7 @@ def lost_node_verdict(
             signature="network",
             at=now,
         )
-    # Calls to a dead node fail only seconds later.
+    # Calls to a dead node fail only seconds later, so its last answer is the better estimate.
     at = min(agent.heard_at or agent.missing_since or now, now)
     return FailureVerdict(
         FailureClass.INFRASTRUCTURE,
@@ -175,7 +189,8 @@ def lost_node_verdict(
     )
 
 
-def _agent_verdict(group: Group, agent: AgentObservation, now: float) -> FailureVerdict:
+def _judge_lost_agent(group: Group, agent: AgentObservation, now: float) -> FailureVerdict:
+    """Return the verdict on an agent that has died, restarted or fallen silent."""
     node = group.place(agent.index).node_id
     at = min(agent.missing_since or now, now)
     detail = _describe_activity(group) or ", and its ranks with it"
@@ -199,8 +214,11 @@ def _agent_verdict(group: Group, agent: AgentObservation, now: float) -> Failure
     )
 
 
-def _network_verdict(group: Group, seen: GroupObservation, now: float) -> FailureVerdict | None:
-    for agent in seen.agents:
+def _judge_broken_link(
+    group: Group, observation: GroupObservation, now: float
+) -> FailureVerdict | None:
+    """Return a verdict if an agent has ended its ranks because a link broke, else None."""
+    for agent in observation.agents:
         if agent.status is None or agent.status.generation != group.generation.number:
             continue
         link = agent.status.severed
@@ -223,7 +241,11 @@ def _network_verdict(group: Group, seen: GroupObservation, now: float) -> Failur
 
 
 def _describe_activity(group: Group) -> str:
-    return f" while KeepStep was {SHOWN[group.stage][2]}" if group.stage in SHOWN else ""
+    """Return a clause that says what KeepStep was doing, or "" while the ranks train."""
+    if group.stage not in SHOWN:
+        return ""
+    _, _, activity = SHOWN[group.stage]
+    return f" while KeepStep was {activity}"
 
 
 def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> GroupDecision:
@@ -231,7 +253,8 @@ def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> GroupDe
     blamed = group.report_of(verdict.rank)
     is_script_error = verdict.kind is FailureClass.USER and not verdict.drill
     if is_script_error and blamed and _may_follow_from_repeat(group, blamed, verdict):
-        # A crash may have left half of a file, on which its code now fails.
+        # This code may instead fail on half of a file that a crash has left. So the next start
+        # must not skip it without a warning.
         group = revoke_skip(group, blamed.step or 0)
         return abandon_repeat(group, now, verdict.evidence)
     group, refusal = charge_failure(group, now, verdict)
@@ -259,22 +282,23 @@ def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> GroupDe
 
 
 def _may_follow_from_repeat(group: Group, rank: RankReport, verdict: FailureVerdict) -> bool:
-    """Return whether a rank may have failed in code that ran again only for the verification.
+    """Return whether a rank may have failed in code that ran again only to verify a resume.
 
-    That includes work after ``run.step``.
+    That is the code of the steps up to ``restore.newest_step``. It includes the work after that
+    last ``run.step``, unless the error there is one that the job has had before.
     """
-    newest = group.restore.newest_step if group.restore else None
-    if newest is None:
+    newest_step = group.restore.newest_step if group.restore else None
+    if newest_step is None:
         return False
     failures = group.history.failures
     reruns = [failure for failure in failures if failure.rerun_step is not None]
-    known = {failure.signature for failure in (*failures[-1:], *reruns)}
-    is_new_error = shorten_signature(verdict.signature) not in known
-    return (rank.step or 0) < newest or (rank.step == newest and is_new_error)
+    known_signatures = {failure.signature for failure in (*failures[-1:], *reruns)}
+    is_new_error = shorten_signature(verdict.signature) not in known_signatures
+    return (rank.step or 0) < newest_step or (rank.step == newest_step and is_new_error)
 
 
 def abandon_repeat(group: Group, now: float, problem: str) -> GroupDecision:
-    """Restart from the newest state.
+    """Give up repeating steps to verify a resume, and restart from the newest state.
 
     It costs no budget, because the job has not asked for the repetition.
     """
@@ -290,28 +314,34 @@ def abandon_repeat(group: Group, now: float, problem: str) -> GroupDecision:
 
 
 def handle_unready_nodes(
-    group: Group, seen: GroupObservation, now: float, verdict: FailureVerdict
+    group: Group, observation: GroupObservation, now: float, verdict: FailureVerdict
 ) -> GroupDecision:
-    """Handle nodes that cannot get ready.
+    """End the attempt because nodes cannot get ready, or the job if its code or ours is to blame.
 
     During a recovery, this belongs to the incident that is open.
     """
     if verdict.kind not in (FailureClass.USER, FailureClass.INTERNAL):
-        unfit = list_unready_agents(seen)
-        node = None
-        if len(unfit) == 1 or len(unfit) < len(seen.agents):
-            node = group.place(unfit[0].index).node_id
-        # So that the next attempt avoids this node.
-        if group.recovery is not None and node is not None:
-            group = amend_incident(group, blamed_node=node)
+        unready = list_unready_agents(observation)
+        blamed_node = None
+        # If several nodes all fail, none of them is to blame.
+        if len(unready) == 1 or len(unready) < len(observation.agents):
+            blamed_node = group.place(unready[0].index).node_id
+        # Name the node in the incident, so that the next attempt avoids it.
+        if group.recovery is not None and blamed_node is not None:
+            group = amend_incident(group, blamed_node=blamed_node)
         return lose_with_incident(
-            group, now, verdict, node, _LOST_FOR[verdict.cause], verdict.evidence
+            group,
+            now,
+            verdict,
+            blamed_node,
+            _REASON_BY_START_FAILURE[verdict.cause],
+            verdict.evidence,
         )
     if group.recovery is not None:
         incident = replace(
             group.recovery.incident, action=FollowUp.STOP, action_reason=verdict.evidence
         )
-        incident = replace(incident, excerpt=verdict.excerpt[-8192:] or incident.excerpt)
+        incident = replace(incident, excerpt=verdict.excerpt[-EXCERPT_CHARS:] or incident.excerpt)
     else:
         incident = replace(new_incident(group, verdict, node=None, now=now), action=FollowUp.STOP)
     group = put_incident(group, incident).with_event(now, EventReason.FAILURE, incident.message)
@@ -319,7 +349,7 @@ def handle_unready_nodes(
     return end_after_failure(group, now, Outcome.FAILED, reason, verdict.evidence)
 
 
-_LOST_FOR = {
+_REASON_BY_START_FAILURE = {
     FailureCause.CANNOT_START: Reason.CANNOT_START,
     FailureCause.CANNOT_PREPARE: Reason.CANNOT_START,
     FailureCause.START_TIMEOUT: Reason.START_TIMEOUT,
@@ -334,7 +364,10 @@ def lose_with_incident(
     reason: Reason,
     message: str,
 ) -> GroupDecision:
-    """End the attempt between generations. Records an incident unless one is open."""
+    """End the attempt so that another one follows. ``node`` is the id of the blamed node.
+
+    It charges the failure and records an incident, unless one is open.
+    """
     if group.recovery is None:
         group, _ = charge_failure(group, now, verdict)
         group = put_incident(
@@ -343,10 +376,12 @@ def lose_with_incident(
     return lose_group(group, now, reason, message)
 
 
-def stop_ranks(group: Group, seen: GroupObservation, now: float) -> GroupDecision:
+def stop_ranks(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
     """Repeat the order until all ranks have ended. Give up after STOP_LIMIT_S."""
     if now - group.since > STOP_LIMIT_S:
-        running = [agent for agent in seen.agents if not (agent.status and agent.status.stopped)]
+        running = [
+            agent for agent in observation.agents if not (agent.status and agent.status.stopped)
+        ]
         names = format_node_names(group, running)
         text = f"these nodes did not stop their ranks within {STOP_LIMIT_S:.0f} s: {names}"
         return lose_group(group, now, Reason.PROCESSES_STUCK, text)

@@ -17,19 +17,22 @@ from workers.policy.model.observation import GroupObservation, find_storage_prob
 from workers.policy.recovery.on_failure import handle_failure
 
 
-def await_outputs(group: Group, seen: GroupObservation, now: float) -> Transition | None:
-    """Decide for a group whose ranks have all exited with code 0. None: it may succeed."""
+def await_outputs(group: Group, observation: GroupObservation, now: float) -> Transition | None:
+    """Store the outputs of ranks that have all exited with code 0, or handle a failure to do so.
+
+    Returns None once they are stored, or if the job has none. The group may then succeed.
+    """
     if not group.spec.outputs:
         return None
-    result = seen.outputs
-    problem = find_storage_problem(group, seen, needs_writes=True)
-    if group.storage_wait is not None and problem is None:
+    result = observation.outputs
+    storage_problem = find_storage_problem(group, observation, needs_writes=True)
+    if group.storage_wait is not None and storage_problem is None:
         return replace(group, storage_wait=None)
-    if result is None or result.generation != group.generation.number:
+    if result is None or result.generation != group.generation.number:  # no answer yet
         if group.end is not None:
             return group.go(CoordinatorState.ENDING, now)
-        if problem is not None:
-            group = group.waiting_for_storage(now, problem)
+        if storage_problem is not None:
+            group = group.waiting_for_storage(now, storage_problem)
         return GroupDecision(
             group, (StoreOutputs(group.generation.number),), "StoringOutputs", now + REPEAT_S
         )

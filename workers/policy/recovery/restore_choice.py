@@ -47,45 +47,61 @@ from workers.policy.snapshots.restore_plan import (
 STORAGE_S = 60.0  # wait this long for storage that does not respond or cannot read a checkpoint
 
 
-def decide_locating(group: Group, seen: GroupObservation, now: float) -> Transition:
-    node_failure = find_node_failure(group, seen, now)
+def decide_locating(group: Group, observation: GroupObservation, now: float) -> Transition:
+    """Find the state to restore: from the nodes' memory if that is the newest, else from storage.
+
+    First all ranks must have stopped, and the nodes must have sorted their snapshots.
+    """
+    node_failure = find_node_failure(group, observation, now)
     if node_failure is not None:
-        return _handle_failed_start(group, seen, now, node_failure)
-    if not are_all_ranks_stopped(seen):
-        return stop_ranks(group, seen, now)
+        return _handle_failed_start(group, observation, now, node_failure)
+    if not are_all_ranks_stopped(observation):
+        return stop_ranks(group, observation, now)
     # Don't wait forever for a leaving node.
-    asked = list_state_holders(group, seen) if now - group.since < STOP_LIMIT_S else seen.agents
-    if not all(_has_regrouped(group, agent) for agent in asked):
+    awaited_agents = (
+        list_state_holders(group, observation)
+        if now - group.since < STOP_LIMIT_S
+        else observation.agents
+    )
+    if not all(_has_adopted_active_nodes(group, agent) for agent in awaited_agents):
         return GroupDecision(
             group, (ChangeActiveNodes(group.spec.active_indexes),), "Regrouping", now + REPEAT_S
         )
-    drops = drop_stale_snapshots(group, seen)
+    drops = drop_stale_snapshots(group, observation)
     if drops:
         return GroupDecision(group, drops, "DroppingStaleSnapshots", now + REPEAT_S)
-    newest = find_state_in_memory(group, seen)
-    knows_storage = not has_inherited(group, seen)
-    if knows_storage and newest is not None:
-        is_current = newest.step >= (group.checkpoint_step or 0)
-        if is_current and not is_doubtful_repeat(group, newest.step):
-            return _launch_from(group, seen, now, newest)
-    if seen.refused is not None:
-        return close_group(group, now, Outcome.FAILED, Reason.STORAGE_REFUSED, seen.refused)
-    past = seen.run_ended
-    if past is not None:
-        text = f"attempt {past.attempt} had already ended when its cluster was lost: {past.message}"
-        return close_group(
-            group.with_result(ended_at=past.at), now, past.outcome, past.reason, text
+    newest_in_memory = find_state_in_memory(group, observation)
+    # Skip storage if memory has the newest state. After a lost attempt, we cannot know that.
+    knows_storage = not has_inherited(group, observation)
+    if knows_storage and newest_in_memory is not None:
+        is_current = newest_in_memory.step >= (group.checkpoint_step or 0)
+        if is_current and not is_doubtful_repeat(group, newest_in_memory.step):
+            return _launch_from(group, observation, now, newest_in_memory)
+    if observation.refused is not None:
+        return close_group(group, now, Outcome.FAILED, Reason.STORAGE_REFUSED, observation.refused)
+    ended = observation.run_ended
+    if ended is not None:
+        text = (
+            f"attempt {ended.attempt} had already ended when its cluster was lost: {ended.message}"
         )
-    if seen.catalog is None:
+        return close_group(
+            group.with_result(ended_at=ended.at),
+            now,
+            ended.outcome,
+            ended.reason,
+            text,
+        )
+    if observation.catalog is None:
         if now - group.since > STORAGE_S:
-            problem = seen.catalog_problem or "storage does not respond"
+            problem = observation.catalog_problem or "storage does not respond"
             why = f"checkpoints cannot be listed: {problem}"
-            return _handle_storage_outage(group, seen, now, why)
+            return _handle_storage_outage(group, observation, now, why)
         return GroupDecision(group, (ReadCatalog(group.since),), "ReadingCatalog", now + REPEAT_S)
-    return _restore_from_storage(group, seen, now, seen.catalog, newest)
+    return _restore_from_storage(group, observation, now, observation.catalog, newest_in_memory)
 
 
-def _has_regrouped(group: Group, agent: AgentObservation) -> bool:
+def _has_adopted_active_nodes(group: Group, agent: AgentObservation) -> bool:
+    """Return whether a node has no ranks, and has sorted its snapshots for the active nodes."""
     if agent.status is None or not agent.status.stopped:
         return False
     return agent.status.lineup in (None, group.spec.active_nodes_hash)
@@ -93,32 +109,37 @@ def _has_regrouped(group: Group, agent: AgentObservation) -> bool:
 
 def _restore_from_storage(
     group: Group,
-    seen: GroupObservation,
+    observation: GroupObservation,
     now: float,
     catalog: tuple[CatalogEntry, ...],
     newest: RestoreOrder | None,
 ) -> Transition:
-    """Restore the newest undamaged checkpoint, unless ``newest``, in memory, is as new."""
-    barred = group.stored.barred
-    candidates = [entry for entry in drop_abandoned(group, catalog) if entry.url not in barred]
-    valid = [entry for entry in candidates if not _is_damaged(entry)]
-    if newest is not None and not any(_beats_memory(group, entry, newest) for entry in valid):
-        return _launch_from(group, seen, now, newest)
-    if valid:
-        chosen = valid[0]
+    """Restore the newest undamaged checkpoint, unless ``newest``, the state in memory, is as new.
+
+    If there are only damaged ones, the job fails. If there are none, it starts from zero.
+    """
+    excluded_urls = group.stored.barred
+    candidates = [
+        entry for entry in drop_abandoned(group, catalog) if entry.url not in excluded_urls
+    ]
+    undamaged = [entry for entry in candidates if not _is_damaged(entry)]
+    if newest is not None and not any(_beats_memory(group, entry, newest) for entry in undamaged):
+        return _launch_from(group, observation, now, newest)
+    if undamaged:
+        chosen = undamaged[0]
         for damaged in candidates[: candidates.index(chosen)]:
             group = skip_damaged(group, now, damaged)
         if chosen.problem is not None:
-            return _handle_rejection(group, seen, now, chosen, ReadCatalog(group.since))
+            return _handle_rejection(group, observation, now, chosen, ReadCatalog(group.since))
         return _choose_checkpoint(group, chosen).go(CoordinatorState.STAGING, now)
-    bad = [*group.stored.excluded, *candidates]
-    if bad:
-        listed = "; ".join(f"step {entry.step}: {entry.problem}" for entry in bad[:10])
+    damaged_entries = [*group.stored.excluded, *candidates]
+    if damaged_entries:
+        listed = "; ".join(f"step {entry.step}: {entry.problem}" for entry in damaged_entries[:10])
         message = (
             f"no checkpoint can be restored, and starting from zero would lose all steps. {listed}"
         )
         return close_group(group, now, Outcome.FAILED, Reason.NO_VALID_CHECKPOINT, message)
-    return _start_from_zero(group, seen, now, catalog)
+    return _start_from_zero(group, observation, now, catalog)
 
 
 def _is_damaged(entry: CatalogEntry) -> bool:
@@ -126,25 +147,30 @@ def _is_damaged(entry: CatalogEntry) -> bool:
 
 
 def _beats_memory(group: Group, entry: CatalogEntry, in_memory: RestoreOrder) -> bool:
+    """Return whether a checkpoint is better than the state in memory.
+
+    At the same step it is only if the snapshots come from a repeat that has not passed its check.
+    """
     if entry.step == in_memory.step:
         return is_doubtful_repeat(group, entry.step)
     return entry.step > in_memory.step
 
 
 def _start_from_zero(
-    group: Group, seen: GroupObservation, now: float, catalog: tuple[CatalogEntry, ...]
+    group: Group, observation: GroupObservation, now: float, catalog: tuple[CatalogEntry, ...]
 ) -> Transition:
     """Start without a state, unless a committed checkpoint is missing."""
+    # The checkpoints are not missing if a rollback has abandoned them.
     if group.spec.origin is None and any(map(group.has_abandoned, catalog)):
-        return _launch_from(group, seen, now, RestoreOrder(Source.NONE, step=0))
+        return _launch_from(group, observation, now, RestoreOrder(Source.NONE, step=0))
     steps = [checkpoint.step for checkpoint in group.stored.checkpoints]
-    committed = max([group.spec.committed_step, *steps])
-    if committed:
+    committed_step = max([group.spec.committed_step, *steps])
+    if committed_step:
         where = "storage"
         if group.spec.origin is not None and not group.stored.checkpoints:
             where = f"storage of {group.spec.origin.source}"
         message = (
-            f"the checkpoint of step {committed} is missing from {where}. "
+            f"the checkpoint of step {committed_step} is missing from {where}. "
             "Put it back and retry the job, or submit a new one"
         )
         return close_group(group, now, Outcome.FAILED, Reason.NO_VALID_CHECKPOINT, message)
@@ -154,28 +180,40 @@ def _start_from_zero(
             "repeated"
         )
         group = group.with_event(now, EventReason.RESTORING, text)
-    return _launch_from(group, seen, now, RestoreOrder(Source.NONE, step=0))
+    return _launch_from(group, observation, now, RestoreOrder(Source.NONE, step=0))
 
 
 def _choose_checkpoint(group: Group, entry: CatalogEntry) -> Group:
-    """Restore ``entry``, or its base to verify the resume. A base gets only one try."""
+    """Set the checkpoint to restore: ``entry``, or its base to verify the resume.
+
+    A base holds a slightly earlier step, from which the ranks repeat and compare. It gets only one
+    try, at the start of an attempt with the same number of ranks.
+    """
     is_first_try = group.first and group.stored.bypassed is None
     if entry.base is None or not is_first_try or entry.world_size != group.spec.world_size:
-        return replace(group, restore=_order_for(group, entry))
+        return replace(group, restore=_build_restore_order(group, entry))
     group = group.with_stored(bypassed=entry)
     order = RestoreOrder(Source.STORAGE, entry.base.step, entry.base.url, newest_step=entry.step)
     return replace(group, restore=order)
 
 
-def _order_for(group: Group, entry: CatalogEntry) -> RestoreOrder:
-    other_size = None if entry.world_size == group.spec.world_size else entry.world_size
-    return RestoreOrder(Source.STORAGE, entry.step, entry.url, other_size)
+def _build_restore_order(group: Group, entry: CatalogEntry) -> RestoreOrder:
+    old_world_size = None if entry.world_size == group.spec.world_size else entry.world_size
+    return RestoreOrder(Source.STORAGE, entry.step, entry.url, old_world_size)
 
 
 def _handle_rejection(
-    group: Group, seen: GroupObservation, now: float, entry: CatalogEntry, retry: CoordinatorAction
+    group: Group,
+    observation: GroupObservation,
+    now: float,
+    entry: CatalogEntry,
+    retry: CoordinatorAction,
 ) -> Transition:
-    """Handle an undamaged checkpoint that cannot be restored now. An older one would lose steps."""
+    """Handle an undamaged checkpoint that cannot be restored now.
+
+    We don't fall back to an older one, because that would lose steps. If storage cannot read it,
+    the action ``retry`` is repeated for STORAGE_S.
+    """
     assert entry.problem is not None
     why = f"step {entry.step} at {entry.url}: {entry.problem}"
     if entry.problem.why is RestoreRejection.UNSUITED:
@@ -189,15 +227,15 @@ def _handle_rejection(
         text = f"{why}. KeepStep keeps trying for {STORAGE_S:.0f} s. {remedy}"
         group = replace(group, away_since=now).with_event(now, EventReason.STATE_UNUSABLE, text)
     if now - (group.away_since or now) > STORAGE_S:
-        return _handle_storage_outage(group, seen, now, why)
+        return _handle_storage_outage(group, observation, now, why)
     return GroupDecision(group, (retry,), "CheckpointUnreadable", now + REPEAT_S)
 
 
 def _handle_storage_outage(
-    group: Group, seen: GroupObservation, now: float, why: str
+    group: Group, observation: GroupObservation, now: float, why: str
 ) -> Transition:
     """Use an older state from memory if there is one. Otherwise the attempt is lost."""
-    newest = find_state_in_memory(group, seen)
+    newest = find_state_in_memory(group, observation)
     if newest is None:
         return lose_group(group, now, Reason.STORAGE_UNAVAILABLE, why)
     group = group.with_event(
@@ -205,29 +243,34 @@ def _handle_storage_outage(
         Reason.STORAGE_UNAVAILABLE,
         f"{why}. Training continues from step {newest.step} in the nodes' memory instead",
     )
-    return _launch_from(group, seen, now, newest)
+    return _launch_from(group, observation, now, newest)
 
 
-def decide_staging(group: Group, seen: GroupObservation, now: float) -> Transition:
+def decide_staging(group: Group, observation: GroupObservation, now: float) -> Transition:
+    """Let all nodes copy the chosen checkpoint into shared memory and verify it, then launch.
+
+    If it is damaged, go back and choose another.
+    """
     restore = group.restore
     assert restore is not None
     assert restore.url is not None
     url = restore.url
-    disturbed = _handle_disturbance(group, seen, now)
-    if disturbed is not None:
-        return disturbed
-    answers = {
+    disturbance = _handle_disturbance(group, observation, now)
+    if disturbance is not None:
+        return disturbance
+    problem_by_node = {  # None: the node has the checkpoint
         agent.index: agent.status.staged[url]
-        for agent in seen.agents
+        for agent in observation.agents
         if agent.status and url in agent.status.staged
     }
-    problems = [answer for answer in answers.values() if answer is not None]
-    precedence = list(RestoreRejection)
-    problem = min(problems, key=lambda answer: precedence.index(answer.why), default=None)
+    problems = [answer for answer in problem_by_node.values() if answer is not None]
+    most_certain_first = list(RestoreRejection)
+    problem = min(problems, key=lambda answer: most_certain_first.index(answer.why), default=None)
     is_late = now - group.since > group.spec.timeouts.start_s
-    if restore.newest_step is not None:
+    all_answered = len(problem_by_node) == len(observation.agents)
+    if restore.newest_step is not None:  # it is only a base for a verification, and so optional
         # After a problem, wait for all answers: a copy in progress would take memory.
-        if is_late or (problem is not None and len(answers) == len(seen.agents)):
+        if is_late or (problem is not None and all_answered):
             text = (
                 f"no step is repeated to verify this resume, because step {restore.step} cannot "
                 f"be read: {problem or 'timeout'}"
@@ -237,81 +280,94 @@ def decide_staging(group: Group, seen: GroupObservation, now: float) -> Transiti
     elif problem is not None:
         entry = CatalogEntry(url, restore.step, problem)
         if problem.why is not RestoreRejection.DAMAGED:
-            return _handle_rejection(group, seen, now, entry, StageCheckpoint(url))
+            return _handle_rejection(group, observation, now, entry, StageCheckpoint(url))
         return skip_damaged(group, now, entry).go(CoordinatorState.LOCATING, now)
-    if len(answers) == len(seen.agents):
-        return _launch_from(group, seen, now, restore)
+    if all_answered:
+        return _launch_from(group, observation, now, restore)
     if is_late:
         why = f"{url} was not read within timeouts.start_s = {group.spec.timeouts.start_s:.0f} s"
-        return _handle_storage_outage(group, seen, now, why)
+        return _handle_storage_outage(group, observation, now, why)
     return GroupDecision(group, (StageCheckpoint(url),), "ReadingCheckpoint", now + REPEAT_S)
 
 
-def _launch_from(group: Group, seen: GroupObservation, now: float, restore: RestoreOrder) -> Group:
-    group = complete_incidents(judge_resume(group, seen, now, is_over=True))
-    group, restore = plan_repeat(group, seen, restore, now)
-    group = report_lost_state(group, seen, now, restore)
+def _launch_from(
+    group: Group, observation: GroupObservation, now: float, restore: RestoreOrder
+) -> Group:
+    """Begin the next generation from the chosen state, and record what that means for the job.
+
+    ``plan_repeat`` may exchange the state for an older one, to verify the resume.
+    """
+    # The previous resume gets its verdict first.
+    group = complete_incidents(judge_resume(group, observation, now, is_over=True))
+    group, restore = plan_repeat(group, observation, restore, now)
+    group = report_lost_state(group, observation, now, restore)
     group = begin_repeat(group, restore, now)
     group = count_lost_steps(group, restore)
-    group = note_uncompared(group, seen, restore)
-    text = _describe_resume(group, seen, restore)
+    group = note_uncompared(group, observation, restore)
+    text = _describe_resume(group, observation, restore)
     if text is not None:
         group = group.with_event(now, EventReason.RESTORING, text)
     group = replace(
         group.go(CoordinatorState.LAUNCHING, now),
         # Listing the checkpoints has claimed the folder.
         spec=group.spec if group.spec.owns_folder else replace(group.spec, owns_folder=True),
-        generation=Generation(newest_generation(group, seen) + 1),
+        generation=Generation(newest_generation(group, observation) + 1),
         restore=replace(restore, separates_replicas=group.replicas.stay_apart),
     )
     group = begin_resume(group, restore)
     return group if restore.pending else mark_state_ready(group)
 
 
-def _describe_resume(group: Group, seen: GroupObservation, restore: RestoreOrder) -> str | None:
+def _describe_resume(
+    group: Group, observation: GroupObservation, restore: RestoreOrder
+) -> str | None:
     """Return the text of an event about the restored state, if one is needed."""
     recovery = group.recovery
+    # Most recoveries need no event here, because their incident says where they resumed.
     is_planned = recovery is None or recovery.incident.cause == FailureCause.SICK_NODE
     if is_planned and (group.generation.move is not None or group.unfetched):
-        return _moved_text(group, restore)
+        return _describe_move(group, restore)
     if recovery is None and restore.source == Source.STORAGE:
         text = f"resuming from the checkpoint of step {restore.reached_step}"
         if restore.newest_step:
             text += f", by way of step {restore.step} to verify the resume"
         return text
-    if restore.source in (Source.MEMORY, Source.PEER) and has_inherited(group, seen):
+    if restore.source in (Source.MEMORY, Source.PEER) and has_inherited(group, observation):
         return f"resuming from step {restore.reached_step}, which the nodes have kept in memory"
     return None
 
 
-def _moved_text(group: Group, restore: RestoreOrder) -> str:
+def _describe_move(group: Group, restore: RestoreOrder) -> str:
+    """Return where training continues after a planned move, and how many steps that costs."""
     if group.progress.best_step is None:
         return "the script starts again, and continues from whatever it saved itself"
-    lost = max(0, group.progress.best_step - restore.reached_step)
+    lost_steps = max(0, group.progress.best_step - restore.reached_step)
     return (
         f"training continues after step {restore.reached_step}, "
-        f"from {name_source(restore.source)}; {describe_lost_steps(group, lost)}"
+        f"from {name_source(restore.source)}; {describe_lost_steps(group, lost_steps)}"
     )
 
 
-def _handle_disturbance(group: Group, seen: GroupObservation, now: float) -> Transition | None:
+def _handle_disturbance(
+    group: Group, observation: GroupObservation, now: float
+) -> Transition | None:
     """Handle lost agents and leftover ranks while nodes get their state.
 
     Return None if there are none.
     """
-    node_failure = find_node_failure(group, seen, now)
+    node_failure = find_node_failure(group, observation, now)
     if node_failure is not None:
-        return _handle_failed_start(group, seen, now, node_failure)
-    return None if are_all_ranks_stopped(seen) else group.go(CoordinatorState.LOCATING, now)
+        return _handle_failed_start(group, observation, now, node_failure)
+    return None if are_all_ranks_stopped(observation) else group.go(CoordinatorState.LOCATING, now)
 
 
 def _handle_failed_start(
-    group: Group, seen: GroupObservation, now: float, verdict: FailureVerdict
+    group: Group, observation: GroupObservation, now: float, verdict: FailureVerdict
 ) -> GroupDecision:
     """Handle an agent that ended before the launch.
 
     This counts as a generation, so that budgets apply.
     """
-    group = group.with_generation(number=newest_generation(group, seen) + 1)
+    group = group.with_generation(number=newest_generation(group, observation) + 1)
     group = replace(group, restore=None)
     return handle_failure(group, now, verdict)

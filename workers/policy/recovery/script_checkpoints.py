@@ -9,50 +9,57 @@ from workers.contract.messages import Failure, FailureClass, RankReport
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.observation import GroupObservation
 
-_REJECTED = "own_checkpoint "  # begins the signature of a failure, and a fingerprint follows
+# Begins the signature of a failure, and a fingerprint follows.
+_SIGNATURE_PREFIX = "own_checkpoint "
 TRIES = 2  # one failure may have any cause
 
 
 def blame_checkpoint(
     verdict: FailureVerdict,
-    seen: GroupObservation,
+    observation: GroupObservation,
     ranks: Sequence[RankReport],
     failures: Sequence[Failure],
 ) -> FailureVerdict:
-    """Excuse a script's error if it made no progress from a checkpoint that may be half-written."""
-    fingerprint = _find_doubtful_checkpoint(seen)
+    """Excuse a script that made no step from its own checkpoint, if that may be half-written.
+
+    Returns a verdict that blames that checkpoint, or ``verdict`` unchanged. After TRIES such
+    failures, ``find_rejected`` makes the next start use the checkpoint before it.
+    """
+    fingerprint = _find_doubtful_checkpoint(observation)
     if fingerprint is None or verdict.kind != FailureClass.USER:
         return verdict
     if any(rank.first_step_at or rank.updates for rank in ranks):
         return verdict
-    signature = _REJECTED + fingerprint
-    if _count(failures, signature) >= TRIES:  # the checkpoint before it has not helped
+    signature = _SIGNATURE_PREFIX + fingerprint
+    if _count_failures(failures, signature) >= TRIES:  # the checkpoint before it has not helped
         return verdict
     evidence = f"the script failed on a checkpoint that may be half-written: {verdict.evidence}"
     return replace(verdict, kind=FailureClass.UNKNOWN, evidence=evidence, signature=signature)
 
 
-def _find_doubtful_checkpoint(seen: GroupObservation) -> str | None:
-    for agent in seen.agents:
+def _find_doubtful_checkpoint(observation: GroupObservation) -> str | None:
+    """Return the fingerprint of the checkpoint that the ranks load, if it may be half-written."""
+    for agent in observation.agents:
         if agent.status and agent.status.doubtful_checkpoint:
             return agent.status.doubtful_checkpoint
     return None
 
 
 def find_rejected(failures: Sequence[Failure]) -> str | None:
-    """Return the fingerprint of the checkpoint on which the script keeps failing.
+    """Return the fingerprint of the script's own checkpoint that the next start should avoid.
 
-    Return None if it has failed on the one before too.
+    That is one on which it has failed TRIES times. Returns None if there is none, or if the script
+    has had an error of its own since then, which shows that avoiding it has not helped.
     """
     for failure in reversed(failures):
         if failure.kind == FailureClass.USER:
             return None
-        if failure.signature.startswith(_REJECTED):
-            if _count(failures, failure.signature) < TRIES:
+        if failure.signature.startswith(_SIGNATURE_PREFIX):
+            if _count_failures(failures, failure.signature) < TRIES:
                 return None
-            return failure.signature.removeprefix(_REJECTED)
+            return failure.signature.removeprefix(_SIGNATURE_PREFIX)
     return None
 
 
-def _count(failures: Sequence[Failure], signature: str) -> int:
+def _count_failures(failures: Sequence[Failure], signature: str) -> int:
     return sum(1 for failure in failures if failure.signature == signature)

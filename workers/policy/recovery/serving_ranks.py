@@ -27,16 +27,18 @@ def list_needed_serving_ranks(
 ) -> tuple[RankReport, ...]:
     """Return the serving ranks whose failure would matter, and has not been handled.
 
-    ``ranks``: those that train.
+    ``ranks`` are those that train. Once these have all succeeded, only a serving rank matters that
+    cannot restart alone, and has not exited with code 0.
     """
-    done = bool(ranks) and all(rank.exit_code == 0 for rank in ranks)
-    handled = {restart.order for restart in group.generation.rank_restarts}
+    has_training_succeeded = bool(ranks) and all(rank.exit_code == 0 for rank in ranks)
+    pending_restarts = {restart.order for restart in group.generation.rank_restarts}
     current = (
         rank
         for rank in group.serving
-        if rank.generation == group.generation.number and _order(rank) not in handled
+        if rank.generation == group.generation.number
+        and _build_restart_order(rank) not in pending_restarts
     )
-    if not done:
+    if not has_training_succeeded:
         return tuple(current)
     return tuple(rank for rank in current if rank.exit_code != 0 and not _restarts_alone(rank))
 
@@ -52,14 +54,14 @@ def restart_after_failure(
         has_failed(rank) and not _restarts_alone(rank) for rank in (*ranks, *serving)
     )
     awaits_step = group.progress.reports_steps and not group.is_stepping
-    connecting = not group.generation.training or awaits_step
-    if blamed is None or others_failed or connecting:
+    is_still_connecting = not group.generation.training or awaits_step
+    if blamed is None or others_failed or is_still_connecting:
         return handle_rank_failure(group, now, verdict)
     # Leaving a sick node takes a new generation.
     if verdict.cause == FailureCause.HARDWARE or blamed.node_index in group.membership.sick:
         return handle_rank_failure(group, now, verdict)
     charged, refusal = charge_failure(group, now, verdict)
-    if refusal is not None:
+    if refusal is not None:  # drop ``charged``, because that call charges the failure again
         return handle_rank_failure(group, now, verdict)
     number = group.history.ranks_restarted + 1
     incident = replace(
@@ -68,7 +70,9 @@ def restart_after_failure(
         action=FollowUp.RESTART_RANK,
         lost_steps=0,
     )
-    restart = RankRestart(_order(blamed), incident, now, charged.history.not_before or now)
+    restart = RankRestart(
+        _build_restart_order(blamed), incident, now, charged.history.not_before or now
+    )
     restarts = (*group.generation.rank_restarts, restart)
     group = charged.with_generation(rank_restarts=restarts, stacks_asked_at=None)
     group = group.with_history(ranks_restarted=number)
@@ -80,16 +84,16 @@ def advance_rank_restarts(group: Group, now: float) -> tuple[Group, tuple[Restar
     """Order each restart until the new process runs. Close its incident at the next step."""
     if not group.generation.rank_restarts:
         return group, ()
-    # The next generation that trains closes the incidents.
+    # If all ranks stop, forget these restarts. The next generation closes their incidents.
     if group.stage not in (CoordinatorState.TRAINING, CoordinatorState.FINISHING):
         return group.with_generation(rank_restarts=()), ()
     orders = []
     for restart in group.generation.rank_restarts:
-        new = _find_new_process(group, restart.order)
-        at = _continued_at(group, new, now)
-        if at is not None:
-            group = _close(group, restart, at, now)
-        elif new is None and now >= restart.not_before:
+        new_process = _find_new_process(group, restart.order)
+        recovered_at = _find_recovery_time(group, new_process, now)
+        if recovered_at is not None:
+            group = _close_rank_restart(group, restart, recovered_at, now)
+        elif new_process is None and now >= restart.not_before:
             orders.append(restart.order)
     return group, tuple(orders)
 
@@ -101,20 +105,26 @@ def _find_new_process(group: Group, order: RestartRank) -> RankReport | None:
     return None
 
 
-def _continued_at(group: Group, new: RankReport | None, now: float) -> float | None:
-    """Return when we saw training continue beside the ``new`` process, or finish without it."""
+def _find_recovery_time(group: Group, new_process: RankReport | None, now: float) -> float | None:
+    """Return when training was seen to continue beside the new process, or to finish without it.
+
+    Returns None if neither has happened yet.
+    """
     if group.stage is CoordinatorState.FINISHING:
         return now
-    if new is None or new.started_at is None:
+    if new_process is None or new_process.started_at is None:
         return None
     if not group.progress.reports_steps:
-        return new.started_at
+        return new_process.started_at
     step_at = min((rank.step_at or 0.0 for rank in group.ranks), default=0.0)
-    return step_at if step_at > new.started_at else None
+    return step_at if step_at > new_process.started_at else None
 
 
-def _close(group: Group, restart: RankRestart, at: float, now: float) -> Group:
-    incident = close_incident(restart.incident, at)
+def _close_rank_restart(
+    group: Group, restart: RankRestart, recovered_at: float, now: float
+) -> Group:
+    """Close the incident of a rank that has restarted alone, and report the recovery."""
+    incident = close_incident(restart.incident, recovered_at)
     others = tuple(other for other in group.generation.rank_restarts if other is not restart)
     group = put_incident(group, incident).with_generation(rank_restarts=others)
     text = (
@@ -128,5 +138,5 @@ def _restarts_alone(rank: RankReport) -> bool:
     return rank.role is not None and ROLES[rank.role].restarts_alone
 
 
-def _order(rank: RankReport) -> RestartRank:
+def _build_restart_order(rank: RankReport) -> RestartRank:
     return RestartRank(rank.generation, rank.rank, rank.restarts)

@@ -28,22 +28,27 @@ from workers.policy.recovery.on_failure import (
 )
 
 
-def await_state(group: Group, seen: GroupObservation, now: float) -> Transition | None:
-    """Return what to do while ranks wait for their state. None: they don't."""
-    waiting = {
+def await_state(group: Group, observation: GroupObservation, now: float) -> Transition | None:
+    """Let the nodes fetch the state for which their ranks wait, then let the ranks restore it.
+
+    Returns None if no rank waits.
+    """
+    fetch_by_node = {
         agent.index: agent.status.fetch
-        for agent in seen.agents
+        for agent in observation.agents
         if agent.status and agent.status.fetch
     }
     restore = group.restore
-    if restore is None or not restore.pending:
-        return _allow_restore(group, now) if waiting else None
-    for index, fetch in waiting.items():
+    if restore is None or not restore.pending:  # all nodes have the state
+        return _allow_restore(group, now) if fetch_by_node else None
+    for index, fetch in fetch_by_node.items():
         if fetch.problem:
             problem = f"node {group.place(index).label}: {fetch.problem}"
             return _handle_failed_fetch(group, restore, problem, now)
-    if all(agent.status for agent in seen.agents) and all(fetch.done for fetch in waiting.values()):
-        from_peers = any(fetch.from_peers for fetch in waiting.values())
+    if all(agent.status for agent in observation.agents) and all(
+        fetch.done for fetch in fetch_by_node.values()
+    ):
+        from_peers = any(fetch.from_peers for fetch in fetch_by_node.values())
         return mark_state_ready(_report_source(group, restore, from_peers, now))
     if now - group.since <= group.spec.timeouts.start_s:
         return GroupDecision(
@@ -56,7 +61,8 @@ def await_state(group: Group, seen: GroupObservation, now: float) -> Transition 
 def _handle_failed_fetch(
     group: Group, restore: RestoreOrder, problem: str, now: float
 ) -> Transition:
-    if restore.newest_step is not None:
+    """Give up on a step that the nodes cannot complete from memory, and try the next best way."""
+    if restore.newest_step is not None:  # an older step, chosen only to verify the resume
         return abandon_repeat(group, now, problem)
     # The new node may be at fault, and the holder can still write a checkpoint.
     if group.depends_on_holder:
@@ -79,7 +85,7 @@ def _handle_failed_fetch(
     )
 
 
-def is_awaiting_state(group: Group, seen: GroupObservation) -> bool:
+def is_awaiting_state(group: Group, observation: GroupObservation) -> bool:
     """Return whether some ranks may not read their state yet.
 
     They would not follow SIGTERM either.
@@ -87,11 +93,12 @@ def is_awaiting_state(group: Group, seen: GroupObservation) -> bool:
     if group.fetching:
         return True
     is_training = group.stage is CoordinatorState.TRAINING
-    return is_training and any(agent.status and agent.status.fetch for agent in seen.agents)
+    return is_training and any(agent.status and agent.status.fetch for agent in observation.agents)
 
 
 def _allow_restore(group: Group, now: float) -> GroupDecision:
-    # Waiting ranks are never taken for a hang.
+    """Order the nodes to let their waiting ranks restore, until a time limit."""
+    # Hang detection ignores waiting ranks, so this wait needs its own limit.
     if now - group.since > group.spec.timeouts.start_s + LAUNCH_S:
         return handle_failure(group, now, launch_timeout_verdict(now))
     return GroupDecision(
@@ -104,13 +111,17 @@ def mark_state_ready(group: Group) -> Group:
     group = group.with_membership(
         leaving=(), retired=(*group.membership.retired, *group.membership.leaving)
     )
-    restore = group.restore and replace(group.restore, pending=False)
+    restore = replace(group.restore, pending=False) if group.restore else None
     return replace(
         group, restore=restore, unfetched=(), checkpointing=group.checkpointing.without_last_tries()
     )
 
 
 def _report_source(group: Group, restore: RestoreOrder, from_peers: bool, now: float) -> Group:
+    """Add an event if parts of the state came from other nodes, and correct its source.
+
+    ``from_peers``: some node has needed them. That may be unplanned, if it has found damage.
+    """
     if restore.source is Source.PEER:
         return group.with_event(
             now,

@@ -35,26 +35,27 @@ _NEVER_STORAGE = (FailureCause.HARDWARE, FailureCause.OOM_KILLED)
 
 
 def blame_storage(
-    group: Group, seen: GroupObservation, now: float, verdict: FailureVerdict
+    group: Group, observation: GroupObservation, now: float, verdict: FailureVerdict
 ) -> Transition | None:
     """Stop the ranks without a charge if they have failed or hung while their storage fails.
 
-    None: the verdict stands.
+    It waits for probes that are still running. Returns None if storage is not to blame.
     """
     has_exited = bool(verdict.exit_code)
     has_hung = verdict.cause == FailureCause.HANG
     if verdict.from_outside or verdict.cause in _NEVER_STORAGE or not (has_exited or has_hung):
         return None
-    problem = find_storage_problem(group, seen, needs_writes=has_exited)
+    # Storage that only refuses writes can explain an error, but not a hang.
+    problem = find_storage_problem(group, observation, needs_writes=has_exited)
     if problem is None:
         is_probing = any(
             agent.status and agent.status.storage.is_probing and agent.missing_since is None
-            for agent in seen.agents
+            for agent in observation.agents
         )
         return GroupDecision(group, (), "ProbingStorage", now + REPEAT_S) if is_probing else None
     if group.recovery is None:
         evidence = f"{verdict.evidence}, while {problem}"
-        excused = FailureVerdict(
+        storage_verdict = FailureVerdict(
             FailureClass.INFRASTRUCTURE,
             FailureCause.STORAGE_UNAVAILABLE,
             rank=None,
@@ -63,31 +64,34 @@ def blame_storage(
             at=verdict.at,
             excerpt=verdict.excerpt,
         )
-        incident = new_incident(group, excused, node=None, now=now)
+        incident = new_incident(group, storage_verdict, node=None, now=now)
         group = replace(put_incident(group, incident), recovery=RecoveryProgress(incident, now))
         group = group.with_event(now, EventReason.FAILURE, incident.message)
     group = group.stop_training(CoordinatorState.STOPPING, now)
     return group.waiting_for_storage(now, problem, needs_writes=has_exited)
 
 
-def await_storage(group: Group, seen: GroupObservation, now: float) -> Transition | None:
+def await_storage(group: Group, observation: GroupObservation, now: float) -> Transition | None:
     """Hold back the next generation while a node cannot use the storage.
 
-    None: the stage's own rule decides.
+    Returns None if storage holds nothing back, so that the rule of the current stage decides.
     """
     wait = group.storage_wait
-    if list_lost_agents(seen, now):
+    if list_lost_agents(observation, now):
         return None
     is_saving = group.stage in (CoordinatorState.SAVING, CoordinatorState.FINISHING)
-    is_held = group.stage in _BEFORE_RANKS or (is_saving and are_all_ranks_stopped(seen))
-    if wait is not None and is_held and now - group.since > RENEW_S:
-        return replace(group, since=now)
+    is_blocked = group.stage in _BEFORE_RANKS or (is_saving and are_all_ranks_stopped(observation))
+    if wait is not None and is_blocked and now - group.since > RENEW_S:
+        return replace(group, since=now)  # the wait must not use up the stage's time limits
     if group.stage not in _BEFORE_RANKS:
         return None
-    problem = find_storage_problem(group, seen, needs_writes=wait is not None and wait.needs_writes)
+    problem = find_storage_problem(
+        group, observation, needs_writes=wait is not None and wait.needs_writes
+    )
     if problem is None:
         if wait is None:
             return None
+        # Storage works again, so the next checkpoint need not wait either.
         checkpointing = replace(group.checkpointing, retry_at=0.0)
         return replace(group, storage_wait=None, checkpointing=checkpointing)
     if group.stage is CoordinatorState.LAUNCHING:  # some nodes may have started their ranks
@@ -96,28 +100,33 @@ def await_storage(group: Group, seen: GroupObservation, now: float) -> Transitio
         if group.recovery is not None and not group.recovery.incident.hint:
             group = amend_incident(group, hint="the restart had to wait for the storage")
         return group.waiting_for_storage(now, problem)
-    is_stopped = are_all_ranks_stopped(seen) and all(
-        agent.status and agent.status.fenced >= group.generation.number for agent in seen.agents
+    is_stopped = are_all_ranks_stopped(observation) and all(
+        agent.status and agent.status.fenced >= group.generation.number
+        for agent in observation.agents
     )
     if is_stopped and now - wait.since > FREE_NODES_S:
-        freed = _free_nodes(group, seen, now, problem)
-        if freed is not None:
-            return freed
+        decision = _free_nodes(group, observation, now, problem)
+        if decision is not None:
+            return decision
     actions = () if is_stopped else (StopRanks(group.generation.number),)
     return GroupDecision(group, actions, "WaitingForStorage", now + REPEAT_S)
 
 
 def _free_nodes(
-    group: Group, seen: GroupObservation, now: float, problem: str
+    group: Group, observation: GroupObservation, now: float, problem: str
 ) -> GroupDecision | None:
-    """End the attempt, unless that would lose the state in memory."""
-    newest = find_state_in_memory(group, seen)
+    """End an attempt that has long waited for storage, so that its nodes become free.
+
+    Returns None if that would lose the state in memory.
+    """
+    newest = find_state_in_memory(group, observation)
     stored_step = group.checkpoint_step or group.spec.committed_step
     is_stored = newest is None or newest.step <= stored_step
-    if not (is_stored or nodes_without_storage(group, seen)):
+    # If only some nodes lack the storage, the others may be able to save the state.
+    if not (is_stored or nodes_without_storage(group, observation)):
         return None
     group = replace(group, storage_wait=None)
-    is_node_at_fault = 0 < len(list_unready_agents(seen)) < len(seen.agents)
+    is_node_at_fault = 0 < len(list_unready_agents(observation)) < len(observation.agents)
     if group.first and group.stage is CoordinatorState.WARMING and is_node_at_fault:
         verdict = FailureVerdict(
             FailureClass.INFRASTRUCTURE,
@@ -127,5 +136,5 @@ def _free_nodes(
             signature="storage",
             at=now,
         )
-        return handle_unready_nodes(group, seen, now, verdict)
+        return handle_unready_nodes(group, observation, now, verdict)
     return lose_group(group, now, Reason.STORAGE_UNAVAILABLE, problem, saves=True)

@@ -13,45 +13,66 @@ from workers.policy.model.group import Group
 from workers.policy.model.observation import GroupObservation
 
 
-def list_lineages(seen: GroupObservation) -> list[SnapshotLineage]:
-    return [agent.status.lineage for agent in seen.agents if agent.status and agent.status.lineage]
+def list_lineages(observation: GroupObservation) -> list[SnapshotLineage]:
+    return [
+        agent.status.lineage
+        for agent in observation.agents
+        if agent.status and agent.status.lineage
+    ]
 
 
-def has_inherited(group: Group, seen: GroupObservation) -> bool:
+def has_inherited(group: Group, observation: GroupObservation) -> bool:
     """Return whether a node's snapshots are from an earlier attempt.
 
     Storage may then have a newer state, or the job's outcome.
     """
-    return any(lineage.generation[0] < group.spec.attempt for lineage in list_lineages(seen))
+    generation_ids = (lineage.generation for lineage in list_lineages(observation))
+    return any(attempt < group.spec.attempt for attempt, _ in generation_ids)
 
 
-def drop_stale_snapshots(group: Group, seen: GroupObservation) -> tuple[DropSnapshots, ...]:
-    """Return the orders that must be done before the nodes' memory counts."""
-    if not has_inherited(group, seen):
+def drop_stale_snapshots(group: Group, observation: GroupObservation) -> tuple[DropSnapshots, ...]:
+    """Return the orders that remove inherited snapshots which are not of the newest history.
+
+    The nodes' memory can be trusted only once there are none.
+    """
+    if not has_inherited(group, observation):
         return ()
-    lineages = list_lineages(seen)
+    lineages = list_lineages(observation)
     newest = max(lineages, key=lambda lineage: lineage.generation)
-    generations = sorted({lineage.generation for lineage in lineages})
-    if newest.generation[0] < group.spec.attempt and newest.generation < _oldest_valid(group, seen):
-        return tuple(DropSnapshots(stale, None) for stale in generations)
+    generation_ids = sorted({lineage.generation for lineage in lineages})
+    newest_attempt, _ = newest.generation
+    is_inherited = newest_attempt < group.spec.attempt
+    if is_inherited and newest.generation < _find_oldest_valid_generation(group, observation):
+        # The job has moved on since even the newest snapshots, so all go.
+        return tuple(DropSnapshots(stale, successor=None) for stale in generation_ids)
     parents = {lineage.parent for lineage in lineages if lineage.generation == newest.generation}
     return tuple(
-        DropSnapshots(stale, newest if stale in parents else None) for stale in generations[:-1]
+        DropSnapshots(stale, successor=newest if stale in parents else None)
+        for stale in generation_ids[:-1]
     )
 
 
-def _oldest_valid(group: Group, seen: GroupObservation) -> GenerationId:
-    """Return the first generation that no other has followed and no rollback has ended.
+def _find_oldest_valid_generation(group: Group, observation: GroupObservation) -> GenerationId:
+    """Return the first (attempt, generation) whose snapshots may still be the job's newest state.
 
-    It goes by what the server and storage know.
+    Any earlier one was followed by another or ended by a rollback, as the server or storage knows.
     """
-    # Without the checkpoints that the job started from.
-    checkpoints = [entry for entry in seen.catalog or () if f"/{group.spec.job_id}/" in entry.url]
-    stored = [
+    # Leave out the checkpoints of another job from which this one has started.
+    checkpoints = [
+        entry for entry in observation.catalog or () if f"/{group.spec.job_id}/" in entry.url
+    ]
+    from_checkpoints = [
         (entry.attempt, entry.generation + 1 if entry.abandoned else entry.generation)
         for entry in checkpoints
     ]
     after_rollbacks = [
         (rollback.attempt, rollback.generation + 1) for rollback in group.protection.rollbacks
     ]
-    return max([group.spec.inherits or (0, 0), seen.after_rollbacks, *stored, *after_rollbacks])
+    return max(
+        [
+            group.spec.inherits or (0, 0),
+            observation.after_rollbacks,
+            *from_checkpoints,
+            *after_rollbacks,
+        ]
+    )

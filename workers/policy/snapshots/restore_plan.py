@@ -1,9 +1,11 @@
 """PURE: finds the newest step in memory, plans who fetches what, and skips unusable checkpoints.
 
+A snapshot has two parts: the rank's own state, and its piece of the arrays that all ranks share.
 A step is usable if each rank's own part is on some node or can be rebuilt from parity, and some
 node has each part of the shared arrays. Every node splits shared arrays over its ranks in the same
 way, so ranks with the same local rank hold the same part. After a resize, each node keeps a share
 of the old ranks.
+
 Unverified parts count as valid. ``workers.policy.recovery.state_wait`` handles the case that they
 are not.
 """
@@ -44,19 +46,29 @@ NAMED_RANGES = 8  # of ranks, in a message
 
 
 def find_state_in_memory(
-    group: Group, seen: GroupObservation, unusable: tuple[int, ...] = ()
+    group: Group, observation: GroupObservation, unusable: tuple[int, ...] = ()
 ) -> RestoreOrder | None:
-    """Return the newest state that the nodes' memory can restore, except ``unusable`` steps."""
-    locations = {
-        key: parts for key, parts in _locate_parts(group, seen).items() if key[0] not in unusable
-    }
+    """Return the newest state that the nodes' memory can restore, except ``unusable`` steps.
+
+    Its source is MEMORY if each rank has its whole snapshot, and PEER if parts must be fetched.
+    Returns None if no step is complete.
+    """
+    locations = _locate_parts(group, observation)
     current_size = group.spec.world_size
-    best_first = sorted(locations, key=lambda key: (key[0], key[1] == current_size), reverse=True)
-    for step, world_size in best_first:
+
+    def preference(key: tuple[int, int]) -> tuple[int, bool]:
+        step, world_size = key
+        return step, world_size == current_size
+
+    for step, world_size in sorted(locations, key=preference, reverse=True):
+        if step in unusable:
+            continue
         parts = locations[step, world_size]
-        if len(parts.whole) == current_size and not (parts.unverified and step in group.unfetched):
+        has_fetch_failed = step in group.unfetched
+        # After a failed fetch, a step is usable only if it needs no more verification.
+        if len(parts.whole) == current_size and not (parts.unverified and has_fetch_failed):
             return RestoreOrder(Source.MEMORY, step, pending=parts.unverified)
-        if step not in group.unfetched and not _find_missing_ranks(group, parts, world_size):
+        if not has_fetch_failed and not _find_missing_ranks(group, parts, world_size):
             return RestoreOrder(
                 Source.PEER,
                 step,
@@ -67,37 +79,41 @@ def find_state_in_memory(
 
 
 def find_older_states(
-    group: Group, seen: GroupObservation, newest: RestoreOrder
+    group: Group, observation: GroupObservation, newest: RestoreOrder
 ) -> dict[int, RestoreOrder]:
     """Return the older states that fit into the ranks' slots beside ``newest``, by step.
 
     Each rank must have both in its slots, or nothing at all. Otherwise fetching one could overwrite
     the other.
     """
-    locations = _locate_parts(group, seen)
+    locations = _locate_parts(group, observation)
     current_size = group.spec.world_size
-    occupied = {
-        held.rank for agent in seen.agents if agent.status for held in agent.status.holdings
+    ranks_with_snapshots = {
+        snapshot.rank
+        for agent in observation.agents
+        if agent.status
+        for snapshot in agent.status.holdings
     }
-    if group.unfetched or locations[newest.step, current_size].whole != occupied:
+    if group.unfetched or locations[newest.step, current_size].whole != ranks_with_snapshots:
         return {}
     return {
         step: replace(newest, step=step, pending=newest.pending or parts.unverified)
         for (step, world_size), parts in locations.items()
         if world_size == current_size
         and step < newest.step
-        and parts.whole == occupied
+        and parts.whole == ranks_with_snapshots
         and not _find_missing_ranks(group, parts, current_size)
     }
 
 
-def is_in_all_slots(group: Group, seen: GroupObservation, step: int) -> bool:
-    parts = _locate_parts(group, seen)[step, group.spec.world_size]
+def is_in_all_slots(group: Group, observation: GroupObservation, step: int) -> bool:
+    """Return whether every rank has its whole snapshot of ``step`` on its own node."""
+    parts = _locate_parts(group, observation)[step, group.spec.world_size]
     return len(parts.whole) == group.spec.world_size
 
 
-def plan_fetches(group: Group, seen: GroupObservation) -> dict[int, tuple[FetchPlan, ...]]:
-    """Return the snapshots that each node needs, with their sources.
+def plan_fetches(group: Group, observation: GroupObservation) -> dict[int, tuple[FetchPlan, ...]]:
+    """Return by node the snapshots that it must complete for the restore, with their sources.
 
     Leaves out the nodes that are done.
     """
@@ -105,138 +121,163 @@ def plan_fetches(group: Group, seen: GroupObservation) -> dict[int, tuple[FetchP
     spec = group.spec
     if restore is None or not restore.pending:
         return {}
-    nodes = [
-        a.index for a in seen.agents if a.status and a.status.fetch and not a.status.fetch.done
+    waiting_nodes = [
+        agent.index
+        for agent in observation.agents
+        if agent.status and agent.status.fetch and not agent.status.fetch.done
     ]
     world_size = restore.world_size or spec.world_size
-    per_node = spec.resources.processes_per_node
-    active_nodes = spec.active_indexes
-    locations = _locate_parts(group, seen)
-    fetch = _sources(group, seen, locations[restore.step, world_size], world_size)
-    if restore.world_size is not None:
-        by_rank = [fetch(rank) for rank in range(world_size)]
-        shares = _shares(group, seen, restore.step, world_size)
+    locations = _locate_parts(group, observation)
+    plan_rank = _make_fetch_planner(
+        group, observation, locations[restore.step, world_size], world_size
+    )
+    if restore.world_size is not None:  # a resize: the nodes fetch the snapshots of the old ranks
+        plans = [plan_rank(rank) for rank in range(world_size)]
+        old_ranks_by_node = _assign_old_ranks(group, observation, restore.step, world_size)
         return {
             node: tuple(
-                by_rank[r] if whole else replace(by_rank[r], shared=())
-                for r, whole in shares[node].items()
+                plans[rank] if needs_shared else replace(plans[rank], shared=())
+                for rank, needs_shared in old_ranks_by_node[node].items()
             )
-            for node in nodes
+            for node in waiting_nodes
         }
-    first = {node: position * per_node for position, node in enumerate(active_nodes)}
-    plan = {
-        node: tuple(map(fetch, range(first[node], min(first[node] + per_node, world_size))))
-        for node in nodes
-    }
+    per_node = spec.resources.processes_per_node
+    plans_by_node = {}
+    for node in waiting_nodes:
+        first_rank = spec.positions[node] * per_node
+        ranks = range(first_rank, min(first_rank + per_node, world_size))
+        plans_by_node[node] = tuple(plan_rank(rank) for rank in ranks)
     if restore.newest_step is None:
-        return plan
-    fetch_newest = _sources(group, seen, locations[restore.newest_step, world_size], world_size)
+        return plans_by_node
+    # The ranks restore an older step on purpose. Their nodes also need the newest, and first.
+    newest_parts = locations[restore.newest_step, world_size]
+    plan_newest = _make_fetch_planner(group, observation, newest_parts, world_size)
     return {
-        node: (*(replace(fetch_newest(each.rank), is_newest=True) for each in older), *older)
-        for node, older in plan.items()
+        node: (*(replace(plan_newest(plan.rank), is_newest=True) for plan in older), *older)
+        for node, older in plans_by_node.items()
     }
 
 
-def plan_repairs(group: Group, seen: GroupObservation, step: int) -> tuple[ShareRepair, ...]:
-    """Return who fetches what before a checkpoint of ``step`` can be written.
+def plan_repairs(group: Group, observation: GroupObservation, step: int) -> tuple[ShareRepair, ...]:
+    """Return who must fetch which snapshots before a checkpoint of ``step`` can be written.
 
-    The nodes in ``seen`` stand in for the others, in turn.
+    A node completes its own ranks. If it is absent from ``observation``, the present nodes take
+    turns to fetch and write its share.
     """
     spec = group.spec
-    present = dict.fromkeys(agent.index for agent in list_checkpoint_writers(group, seen))
-    parts = _locate_parts(group, seen)[step, spec.world_size]
-    fetch = _sources(group, seen, parts, spec.world_size)
-    stand_ins = cycle(present)
+    present_nodes = dict.fromkeys(
+        agent.index for agent in list_checkpoint_writers(group, observation)
+    )
+    parts = _locate_parts(group, observation)[step, spec.world_size]
+    plan_rank = _make_fetch_planner(group, observation, parts, spec.world_size)
+    stand_ins = cycle(present_nodes)
     repairs = []
     for node in spec.active_indexes:
-        lacking = [rank for rank in spec.ranks_on(node) if rank not in parts.whole]
-        if lacking:
-            writer = node if node in present else next(stand_ins)
-            repairs.append(ShareRepair(node, writer, tuple(map(fetch, lacking))))
+        incomplete_ranks = [rank for rank in spec.ranks_on(node) if rank not in parts.whole]
+        if incomplete_ranks:
+            writer = node if node in present_nodes else next(stand_ins)
+            repairs.append(ShareRepair(node, writer, tuple(map(plan_rank, incomplete_ranks))))
     return tuple(repairs)
 
 
-def _sources(
-    group: Group, seen: GroupObservation, parts: _PartLocations, world_size: int
+def _make_fetch_planner(
+    group: Group, observation: GroupObservation, parts: _PartLocations, world_size: int
 ) -> Callable[[int], FetchPlan]:
-    """Return a function that lists the sources of a rank's snapshot."""
+    """Return a function that takes a rank, and lists the sources of both parts of its snapshot.
+
+    ``parts`` says where the parts of one step are, which ``world_size`` ranks have saved.
+    """
     per_node = group.spec.resources.processes_per_node
     active_nodes = group.spec.active_indexes
-    ports = {a.index: a.status.inbox for a in list_state_holders(group, seen) if a.status}
-    replicas = {local: _ReplicaHolders(by_node, ports) for local, by_node in parts.shared.items()}
-    # Any part may turn out to be damaged.
-    rebuilt = plan_rebuilds(parts.parity, parts.places, set(range(world_size)))
+    holders = list_state_holders(group, observation)
+    ports = {agent.index: agent.status.inbox for agent in holders if agent.status}
+    replicas_by_local_rank = {
+        local_rank: _ReplicaHolders(rank_by_node, ports)
+        for local_rank, rank_by_node in parts.shared.items()
+    }
+    # Plan a rebuild from parity for all ranks, because any part may turn out to be damaged.
+    rebuilds = plan_rebuilds(parts.parity, parts.places, set(range(world_size)))
 
-    def fetch(rank: int) -> FetchPlan:
-        position, local = divmod(rank, per_node)
-        shared: tuple[SnapshotHolder, ...] = ()
-        if local in replicas:
-            shared = replicas[local].nearest(active_nodes[position % len(active_nodes)])
-        if rank in parts.repairable:  # its own slot cannot repair itself
-            shared = tuple(
+    def plan_rank(rank: int) -> FetchPlan:
+        position, local_rank = divmod(rank, per_node)
+        shared_sources: tuple[SnapshotHolder, ...] = ()
+        if local_rank in replicas_by_local_rank:
+            home = active_nodes[position % len(active_nodes)]  # the job may have shrunk
+            shared_sources = replicas_by_local_rank[local_rank].nearest(home)
+        if rank in parts.repairable:  # it has a slot, which cannot be the source of its own repair
+            shared_sources = tuple(
                 holder
-                for holder in shared
+                for holder in shared_sources
                 if (holder.node, holder.rank) != (active_nodes[position], rank)
             )
         own_sources = list(parts.own.get(rank, ()))
-        if rank in rebuilt:
-            own_sources.append(rebuilt[rank])
-        return FetchPlan(rank, tuple(own_sources), shared)
+        if rank in rebuilds:
+            own_sources.append(rebuilds[rank])
+        return FetchPlan(rank, tuple(own_sources), shared_sources)
 
-    return fetch
+    return plan_rank
 
 
-def _shares(
-    group: Group, seen: GroupObservation, step: int, world_size: int
+def _assign_old_ranks(
+    group: Group, observation: GroupObservation, step: int, world_size: int
 ) -> dict[int, dict[int, bool]]:
-    """Return the old ranks that each node keeps in a resize, and whether with their shared part.
+    """Decide which snapshots of the ``world_size`` old ranks each node keeps after a resize.
 
-    A node keeps what it has. The other ranks are dealt out. It gets the shared parts that it lacks
-    with the old ranks nearest its own.
+    Returns node -> old rank -> whether the node keeps that rank's shared part too.
     """
     active_nodes = group.spec.active_indexes
     per_node = group.spec.resources.processes_per_node
-    held = {agent.index: agent.status.copies for agent in seen.agents if agent.status}
-    shares = {
+    # A node keeps what it has.
+    copies = {agent.index: agent.status.copies for agent in observation.agents if agent.status}
+    assigned = {
         node: {
             copy.rank: copy.whole
-            for copy in held.get(node, ())
+            for copy in copies.get(node, ())
             if (copy.step, copy.world_size) == (step, world_size)
         }
         for node in active_nodes
     }
+    # It needs the shared part of each local rank. It gets the missing ones with the ranks of the
+    # old node that was nearest to its own position.
+    old_node_count = world_size // per_node
     for position, node in enumerate(active_nodes):
-        first = position * (world_size // per_node) // len(active_nodes) * per_node
-        present = {rank % per_node for rank, whole in shares[node].items() if whole}
-        shares[node] |= {
-            first + local: True
-            for local in range(min(per_node, world_size))
-            if local not in present
-        }
-    for rank in sorted(set(range(world_size)).difference(*shares.values())):
-        # By its number alone, because some nodes may be done when others get their order.
-        shares[active_nodes[rank % len(active_nodes)]][rank] = False
-    return shares
+        old_position = position * old_node_count // len(active_nodes)
+        covered = {rank % per_node for rank, has_shared in assigned[node].items() if has_shared}
+        for local_rank in range(min(per_node, world_size)):
+            if local_rank not in covered:
+                assigned[node][old_position * per_node + local_rank] = True
+    # The other ranks are dealt out. That goes by their number alone, because some nodes may be done
+    # when others get their order.
+    for rank in sorted(set(range(world_size)).difference(*assigned.values())):
+        assigned[active_nodes[rank % len(active_nodes)]][rank] = False
+    return assigned
 
 
 def report_lost_state(
-    group: Group, seen: GroupObservation, now: float, restore: RestoreOrder
+    group: Group, observation: GroupObservation, now: float, restore: RestoreOrder
 ) -> Group:
-    """Record an event if ``restore`` loses over a step because no node has some ranks' state."""
+    """Add an event if the job loses over a step because no node has some ranks' state."""
     if restore.source not in (Source.STORAGE, Source.NONE):
         return group
-    locations = _locate_parts(group, seen)
-    gone = {
+    locations = _locate_parts(group, observation)
+    missing_ranks_by_step = {
         step: _find_missing_ranks(group, parts, world_size)
         for (step, world_size), parts in locations.items()
         if step > restore.step + 1
     }
-    step = min(gone, key=lambda step: (len(gone[step]), -step), default=None)
-    if step is None or not gone[step]:  # if a fetch has failed, its event says why
+    # Explain the step that came closest to being complete, and of those the newest.
+    step = min(
+        missing_ranks_by_step,
+        key=lambda step: (len(missing_ranks_by_step[step]), -step),
+        default=None,
+    )
+    if step is None or not missing_ranks_by_step[step]:  # if a fetch has failed, its event says why
         return group
     # Ranks that have a snapshot of another step only lag behind.
-    without_snapshot = set(gone[step]).difference(*(parts.whole for parts in locations.values()))
-    ranks = sorted(without_snapshot) or gone[step]
+    without_snapshot = set(missing_ranks_by_step[step]).difference(
+        *(parts.whole for parts in locations.values())
+    )
+    ranks = sorted(without_snapshot) or missing_ranks_by_step[step]
     instead = "its start"
     if restore.source is Source.STORAGE:
         instead = f"the checkpoint of step {restore.step}"
@@ -257,6 +298,7 @@ def report_lost_state(
 
 
 def _name_ranks(ranks: list[int]) -> str:
+    """Name sorted ranks for a message, such as "ranks 0 to 3, 7"."""
     runs: list[list[int]] = []  # of consecutive ranks
     for rank in ranks:
         if runs and rank == runs[-1][-1] + 1:
@@ -287,32 +329,39 @@ class _PartLocations:
     parity: list[ParityCoverage] = field(default_factory=list)
 
 
-def _locate_parts(group: Group, seen: GroupObservation) -> dict[tuple[int, int], _PartLocations]:
-    """Return the parts by (step, world size)."""
+def _locate_parts(
+    group: Group, observation: GroupObservation
+) -> dict[tuple[int, int], _PartLocations]:
+    """Return where the parts of all usable snapshots are, by (step, world size).
+
+    The result gives empty locations for any other key. During a rollback, nothing is usable.
+    """
     locations: dict[tuple[int, int], _PartLocations] = defaultdict(_PartLocations)
     if group.is_rolling_back:
         return locations
     per_node = group.spec.resources.processes_per_node
-    current_size = group.spec.world_size
-    for agent in seen.agents:
+    # The snapshots in the slots of the active nodes' ranks.
+    for agent in observation.agents:
         if not agent.status:
             continue
-        for held in agent.status.holdings:
+        for snapshot in agent.status.holdings:
             if any(
-                rollback.abandons(held.step, rollback.attempt, held.generation)
+                rollback.abandons(snapshot.step, rollback.attempt, snapshot.generation)
                 for rollback in group.protection.rollbacks
             ):
                 continue  # its node was away during the rollback
-            parts = locations[held.step, current_size]
-            parts.unverified |= not held.verified
-            if held.valid:
-                parts.whole.add(held.rank)
-            if held.own_valid:
-                parts.repairable.add(held.rank)
-                parts.places[held.rank] = agent.status.inbox
-            if held.shared_valid:
-                parts.shared[held.rank % per_node][agent.index] = held.rank
-    statuses = [agent.status for agent in list_state_holders(group, seen) if agent.status]
+            parts = locations[snapshot.step, group.spec.world_size]
+            if not snapshot.verified:
+                parts.unverified = True
+            if snapshot.valid:
+                parts.whole.add(snapshot.rank)
+            if snapshot.own_valid:
+                parts.repairable.add(snapshot.rank)
+                parts.places[snapshot.rank] = agent.status.inbox
+            if snapshot.shared_valid:
+                parts.shared[snapshot.rank % per_node][agent.index] = snapshot.rank
+    # Copies and parity, which leaving nodes offer too.
+    statuses = [agent.status for agent in list_state_holders(group, observation) if agent.status]
     for status in statuses:
         for copy in status.copies:
             parts = locations[copy.step, copy.world_size]
@@ -324,32 +373,43 @@ def _locate_parts(group: Group, seen: GroupObservation) -> dict[tuple[int, int],
             locations[parity.step, parity.world_size].parity += [
                 (status.inbox, ranks) for ranks in parity.covers
             ]
-    allowed = {key: parts for key, parts in locations.items() if not group.replicas.bars(key[0])}
-    return defaultdict(_PartLocations, allowed)
+    usable = {
+        (step, world_size): parts
+        for (step, world_size), parts in locations.items()
+        if not group.replicas.bars(step)  # it may mix replicas that differ
+    }
+    return defaultdict(_PartLocations, usable)
 
 
 def _find_missing_ranks(group: Group, parts: _PartLocations, world_size: int) -> list[int]:
-    """Return the ranks of which a part is missing on all nodes. Ranks with roles share no state."""
+    """Return the ranks whose snapshot cannot be completed from any node."""
     per_node = group.spec.resources.processes_per_node
-    roles = group.spec.roles
-    lacking = [rank for rank in range(world_size) if rank not in parts.whole]
-    lost = {rank for rank in lacking if rank not in parts.repairable and rank not in parts.own}
-    lost.difference_update(plan_rebuilds(parts.parity, parts.places, lost))
+    incomplete = [rank for rank in range(world_size) if rank not in parts.whole]
+    without_own_part = {
+        rank for rank in incomplete if rank not in parts.repairable and rank not in parts.own
+    }
+    rebuildable = plan_rebuilds(parts.parity, parts.places, without_own_part)
+    without_own_part.difference_update(rebuildable)
+    needs_shared_part = not group.spec.roles  # ranks with roles share no state
     return [
-        rank for rank in lacking if rank in lost or not (roles or rank % per_node in parts.shared)
+        rank
+        for rank in incomplete
+        if rank in without_own_part or (needs_shared_part and rank % per_node not in parts.shared)
     ]
 
 
 class _ReplicaHolders:
     """The nodes that have one part of the shared arrays."""
 
-    def __init__(self, ranks: dict[int, int], ports: dict[int, PeerAddress]) -> None:
-        self._nodes = sorted(ranks)
-        holders = tuple(SnapshotHolder(node, ranks[node], ports[node]) for node in self._nodes)
+    def __init__(self, rank_by_node: dict[int, int], ports: dict[int, PeerAddress]) -> None:
+        self._nodes = sorted(rank_by_node)
+        holders = tuple(
+            SnapshotHolder(node, rank_by_node[node], ports[node]) for node in self._nodes
+        )
         self._ring = holders * 2  # so that a slice can wrap around
 
     def nearest(self, home: int) -> tuple[SnapshotHolder, ...]:
-        """Return the first ones from node ``home`` on, which spreads the load."""
+        """Return up to SOURCES holders, from the node index ``home`` on, which spreads the load."""
         first = bisect_left(self._nodes, home)
         return self._ring[first : first + min(SOURCES, len(self._nodes))]
 
@@ -365,45 +425,50 @@ def skip_damaged(group: Group, now: float, damaged: CatalogEntry) -> Group:
     return group.with_stored(excluded=(*group.stored.excluded, damaged))
 
 
-def newest_generation(group: Group, seen: GroupObservation) -> int:
+def newest_generation(group: Group, observation: GroupObservation) -> int:
     """Return the newest generation known anywhere.
 
     Storage and snapshots remember it if the coordinator and all agents restarted.
     """
-    statuses = [agent.status for agent in seen.agents if agent.status]
-    held = [holding.generation for status in statuses for holding in status.holdings]
-    return max([group.generation.number, seen.past_generation, *held])
+    statuses = [agent.status for agent in observation.agents if agent.status]
+    snapshot_generations = [
+        snapshot.generation for status in statuses for snapshot in status.holdings
+    ]
+    return max([group.generation.number, observation.past_generation, *snapshot_generations])
 
 
 def plan_rebuilds(
     covers: Iterable[ParityCoverage], places: Mapping[int, PeerAddress], wanted: Set[int]
 ) -> dict[int, RebuildPlan]:
-    """Return how parity can rebuild the ``wanted`` ranks. Leave out those that it cannot.
+    """Return by rank how parity can rebuild the own parts of ``wanted``, leaving out the rest.
 
-    ``places``: a node with each rank's own part. Each stripe of the rank needs a node with
-    parity that covers it, and the own parts of all other ranks that this parity covers. We go by
-    what the files say, because the groups that wrote them may be gone."""
-    # (rank, number of stripes) -> stripe -> its parity.
-    usable: dict[tuple[int, int], dict[int, ParityCoverage]] = defaultdict(dict)
+    ``covers`` has for each parity file its node, and the rank that it covers at each stripe.
+    ``places`` has a node with each rank's own part. Each stripe of a rank needs a file that covers
+    it, and the own parts of all other ranks in that file. We go by what the files say, because the
+    groups that wrote them may be gone.
+    """
+    # (rank, number of stripes) -> stripe -> a file that can rebuild it.
+    usable_files: dict[tuple[int, int], dict[int, ParityCoverage]] = defaultdict(dict)
     for node, ranks in covers:
         for stripe, rank in enumerate(ranks):
             if rank is None or rank not in wanted:
                 continue
             if all(other in places for other in ranks if other not in (rank, None)):
-                usable[rank, len(ranks)].setdefault(stripe, (node, ranks))
+                usable_files[rank, len(ranks)].setdefault(stripe, (node, ranks))
     plans = {}
-    for (rank, count), by_stripe in usable.items():
-        if len(by_stripe) == count:
-            others = {
-                other: places[other]
-                for _, ranks in by_stripe.values()
-                for other in ranks
-                if other is not None and other != rank
-            }
-            plans[rank] = RebuildPlan(
-                tuple(by_stripe[stripe][0] for stripe in range(count)),
-                tuple(sorted(others.items())),
-            )
+    for (rank, stripe_count), file_by_stripe in usable_files.items():
+        if len(file_by_stripe) != stripe_count:
+            continue
+        files = [file_by_stripe[stripe] for stripe in range(stripe_count)]
+        other_places = {
+            other: places[other]
+            for _, ranks in files
+            for other in ranks
+            if other is not None and other != rank
+        }
+        plans[rank] = RebuildPlan(
+            holders=tuple(node for node, _ in files), others=tuple(sorted(other_places.items()))
+        )
     return plans
 
 

@@ -21,17 +21,18 @@ STEPS = 12
 LAYERS = 8
 BATCH = 32
 BYTES_PER_WEIGHT = 12  # with AdamW's two averages
-WARM_UP = 4  # the first snapshots also allocate their memory
+WARM_UP_STEPS = 4  # the first snapshots also allocate their memory
 
 
 def report_values(**values: object) -> None:
+    """Print values for the doctor, which reads them from the job's log."""
     print(f"doctor={json.dumps(values)}")
 
 
 def hash_weights(model: nn.Module) -> str:
     digest = xxhash.xxh3_64()
     for weight in model.parameters():
-        digest.update(weight.detach().cpu().numpy())
+        digest.update(weight.detach().cpu().numpy().data)
     return digest.hexdigest()
 
 
@@ -45,11 +46,13 @@ def inject_fault(fault: str, device: torch.device) -> None:
         time.sleep(0.1)
 
 
-def main(state_bytes: int, variable: str, fault: str) -> None:
+def main(state_bytes: int, visibility_variable: str, fault: str) -> None:
     torch.use_deterministic_algorithms(True)
     run = keepstep.start()
     report_values(
-        gpu=None if run.device.type == "cpu" else os.environ[variable].split(",")[run.device.index]
+        gpu=None
+        if run.device.type == "cpu"
+        else os.environ[visibility_variable].split(",")[run.device.index]
     )
     torch.manual_seed(run.rank)
     width = math.isqrt(state_bytes // BYTES_PER_WEIGHT // LAYERS)
@@ -62,8 +65,9 @@ def main(state_bytes: int, variable: str, fault: str) -> None:
     model = nn.parallel.DistributedDataParallel(nn.Sequential(*layers))
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5)
     run.restore(model=model, optimizer=optimizer)
-    stalls = []
+    stalls_s = []
     while run.steps < STEPS:
+        # Only the first generation gets the fault, so that the restarted job can finish.
         if run.steps == STEPS // 2 and os.environ["KEEPSTEP_GENERATION"] == "0":
             report_values(halfway=hash_weights(model))
             if run.rank == run.world_size - 1:
@@ -76,14 +80,15 @@ def main(state_bytes: int, variable: str, fault: str) -> None:
         torch.accelerator.synchronize()  # so that the step's own work does not count as stall
         began = time.perf_counter()
         run.step(loss=loss)
-        stalls.append(time.perf_counter() - began)
+        stalls_s.append(time.perf_counter() - began)
     report_values(
         weights=hash_weights(model),
         finite=all(weight.isfinite().all() for weight in model.parameters()),
     )
-    if len(stalls) > WARM_UP:
+    if len(stalls_s) > WARM_UP_STEPS:
         report_values(
-            stall_s=statistics.median(stalls[WARM_UP:]), bytes=BYTES_PER_WEIGHT * LAYERS * width**2
+            stall_s=statistics.median(stalls_s[WARM_UP_STEPS:]),
+            bytes=BYTES_PER_WEIGHT * LAYERS * width**2,
         )
 
 

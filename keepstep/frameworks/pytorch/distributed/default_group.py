@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+from typing import cast
 
 import torch
 import torch.distributed as dist
@@ -28,25 +29,26 @@ def create_group(device: torch.device, launched: bool) -> KeyValueStore:
         store = dist.HashStore()
         rank = 0
         world_size = 1
-    if "KEEPSTEP_SHM" in os.environ:
+    if "KEEPSTEP_SHM" in os.environ:  # an agent watches this rank, so the job's limits apply
         store.set_timeout(NEVER)
     backend = dist.get_default_backend_for_device(device)
     dist.init_process_group(backend, store=store, rank=rank, world_size=world_size)
     if backend != "gloo":
         _serve_cpu_tensors()
-    found: KeyValueStore = store
-    return found
+    key_value_store: KeyValueStore = store
+    return key_value_store
 
 
 def _serve_cpu_tensors() -> None:
-    """Add gloo to the default group.
+    """Add gloo to the default group, so that its collectives also take CPU tensors.
 
-    With the backend "cpu:gloo,cuda:nccl", libraries would not recognize NCCL by its name.
+    We do not ask for the backend "cpu:gloo,cuda:nccl": libraries would not recognize NCCL in it.
     """
     if dist.get_world_size() <= MAX_GLOO_RANKS:
         CPU_COLLECTIVES.check(ProcessGroup=dist.ProcessGroup)
         gloo = dist.new_group(backend="gloo", group_desc="cpu")._get_backend(CPU)
-        dist.group.WORLD._register_backend(CPU, dist.ProcessGroup.BackendType.GLOO, gloo)
+        default_group = cast(dist.ProcessGroup, dist.group.WORLD)
+        default_group._register_backend(CPU, dist.ProcessGroup.BackendType.GLOO, gloo)
         gloo.barrier().wait()  # the flight recorder knows a member only after its first collective
     elif dist.get_rank() == 0:
         remedy = (

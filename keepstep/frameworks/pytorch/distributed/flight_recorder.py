@@ -25,9 +25,10 @@ from keepstep.protocol.node_files import NodeFiles, read_rank_json, write_atomic
 
 ANSWER_S = 0.5
 STILL_S = 1.0  # NCCL's watchdog notices the end of a collective within 0.1 s
-# A build has some; the last serves gloo and others.
+# Functions that dump a flight recorder. A build may lack some. The last serves gloo and others.
 RECORDERS = ("_dump_nccl_trace_json", "_dump_fr_trace_json")
-OWN_RECORDERS = ("nccl2", "nccl-lazy")  # backends of newer versions. There, "nccl" means the first
+# In newer versions, these backends have their own recorders. There, "nccl" means the first.
+OWN_RECORDERS = ("nccl2", "nccl-lazy")
 THREAD = "keepstep-collectives"
 Json = dict[str, Any]
 
@@ -69,33 +70,34 @@ def answer_questions(shm: Path, rank: int) -> None:
 
 
 def _answer_all(question: Path, answer: Path) -> None:
-    """Read entries only while no collective begins or ends.
+    """Answer each query from the pipe ``question`` in the file ``answer``, forever.
 
-    That queries the device, which would break the capture of a CUDA graph.
+    Read the recorders' entries only while no collective begins or ends. That queries the device,
+    which would break the capture of a CUDA graph.
     """
-    before = None
-    since = 0.0
+    last_counters = None
+    last_change_time = 0.0
     with contextlib.suppress(Exception):  # a failure here must not stop training
         while True:
-            asked = question.read_text()  # blocks until the agent writes
+            token = question.read_text()  # blocks until the agent writes
             counters = [dump["pg_status"] for dump in _dump_recorders(entries=False)]
-            if counters != before:
-                before = counters
-                since = time.monotonic()
-            still_s = time.monotonic() - since
-            found = (
-                _read_entries(
-                    any(_is_behind(one) for groups in counters for one in groups.values())
+            if counters != last_counters:
+                last_counters = counters
+                last_change_time = time.monotonic()
+            still_s = time.monotonic() - last_change_time
+            reply: Json = {"asked": token, "still_s": still_s}
+            if still_s >= STILL_S:
+                has_unfinished = any(
+                    _has_unfinished_collective(group)
+                    for groups in counters
+                    for group in groups.values()
                 )
-                if still_s >= STILL_S
-                else {}
-            )
-            write_atomically(
-                answer, json.dumps({"asked": asked, "still_s": still_s, **found}).encode()
-            )
+                reply |= _read_entries(has_unfinished)
+            write_atomically(answer, json.dumps(reply).encode())
 
 
 def _dump_recorders(entries: bool) -> list[Json]:
+    """Return the dump of each flight recorder. Without ``entries``, it has only the counters."""
     c10d = sys.modules["torch"]._C._distributed_c10d
     recorders = [getattr(c10d, name) for name in RECORDERS if hasattr(c10d, name)]
     dumps = [dump(includeCollectives=entries, onlyActive=False) for dump in recorders]
@@ -107,55 +109,65 @@ def _dump_recorders(entries: bool) -> list[Json]:
     return list(map(json.loads, dumps))
 
 
-def _read_entries(unfinished: bool) -> Json:
+def _read_entries(has_unfinished: bool) -> Json:
+    """Return ``summarize_dumps`` of this rank's recorders.
+
+    ``has_unfinished``: a collective is still running, so the dump will query the GPU.
+    """
     torch = sys.modules["torch"]
-    # A thread begins on GPU 0, and its query would take memory there.
-    if unfinished and torch.cuda.is_initialized():
+    # A thread begins on GPU 0, and its query would take memory there. So move to the rank's GPU,
+    # the one with the most reserved memory.
+    if has_unfinished and torch.cuda.is_initialized():
         torch.cuda.set_device(max(range(torch.cuda.device_count()), key=torch.cuda.memory_reserved))
     # Autograd's threads work for the main thread. Python knows them only as dummies.
-    others = [
-        one
-        for one in threading.enumerate()
-        if one is not threading.main_thread() and type(one).__name__ != "_DummyThread"
+    background_threads = [
+        thread
+        for thread in threading.enumerate()
+        if thread is not threading.main_thread() and type(thread).__name__ != "_DummyThread"
     ]
-    return summarize_dumps(_dump_recorders(entries=True), {str(one.ident) for one in others})
+    return summarize_dumps(
+        _dump_recorders(entries=True), {str(thread.ident) for thread in background_threads}
+    )
 
 
-def _is_behind(counters: Mapping[str, str]) -> bool:
+def _has_unfinished_collective(counters: Mapping[str, str]) -> bool:
     return counters["last_enqueued_collective"] != counters["last_completed_collective"]
 
 
 def summarize_dumps(dumps: Collection[Json], background: Collection[str] = ()) -> Json:
-    """Return the number of the last collective that the rank has ``entered`` in each group, and the
-    oldest that is ``pending``.
+    """Return how far the rank has come in each process group, and where it waits.
 
-    Sends and receives do not count, because pipelines start them ahead of time. Nor does the rank
-    wait for its ``background`` threads.
+    "entered" has the number of the last collective in each group. "pending" describes the oldest
+    unfinished one, or is None. Sends and receives do not count, because pipelines start them ahead
+    of time. Nor does the rank wait for the threads whose ids are in ``background``.
     """
     entered: dict[str, int] = {}
-    unfinished: dict[str, dict[int, Json]] = {}
+    unfinished: dict[str, dict[int, Json]] = {}  # by group and number
     for dump in dumps:
-        for entry in (entry for entry in dump.get("entries", ()) if not entry["is_p2p"]):
-            group = f"{entry['profiling_name'].partition(':')[0]} group {entry['process_group'][0]}"
-            entered[group] = entry["collective_seq_id"]
-            if (
+        for entry in dump.get("entries", ()):
+            if entry["is_p2p"]:
+                continue
+            backend, _, _ = entry["profiling_name"].partition(":")
+            group = f"{backend} group {entry['process_group'][0]}"
+            number = entry["collective_seq_id"]
+            entered[group] = number
+            is_finished = (
                 entry["retired"]
                 or entry["state"] == "completed"
-                or not _is_behind(dump["pg_status"][str(entry["pg_id"])])
-            ):
-                # Also earlier entries: the parts of a coalesced collective never retire.
+                or not _has_unfinished_collective(dump["pg_status"][str(entry["pg_id"])])
+            )
+            if is_finished:
+                # Drop earlier entries too: the parts of a coalesced collective never retire.
                 unfinished.pop(group, None)
             elif entry.get("thread_id") not in background:
-                unfinished.setdefault(group, {})[entered[group]] = entry | {"group": group}
-    oldest = min(
-        (one for group in unfinished.values() for one in group.values()),
-        key=lambda one: one["time_created_ns"],
-        default=None,
-    )
-    return {"entered": entered, "pending": oldest and _describe(oldest)}
+                unfinished.setdefault(group, {})[number] = entry | {"group": group}
+    pending = [entry for entries in unfinished.values() for entry in entries.values()]
+    oldest = min(pending, key=lambda entry: entry["time_created_ns"], default=None)
+    return {"entered": entered, "pending": _describe_entry(oldest) if oldest else None}
 
 
-def _describe(entry: Json) -> Json:
+def _describe_entry(entry: Json) -> Json:
+    """Return the fields of a ``RecordedCollective`` for an entry of the flight recorder."""
     return {
         "name": entry["profiling_name"].rpartition(":")[2],
         "group": entry["group"],
@@ -168,24 +180,28 @@ def _describe(entry: Json) -> Json:
 
 
 def ask_ranks(shm: Path, ranks: Collection[int]) -> dict[int, Json]:
-    """Return the answer of each rank that gives one.
+    """Ask this node's ranks where they wait. Return a ``CollectiveAnswer`` as a dict, by rank.
 
-    ``still_s``: for how long at least no collective has begun or ended there. From STILL_S on, it
-    also has the result of ``summarize_dumps``. Ranks look only when asked, so ask twice.
+    Ranks that do not answer are left out. ``still_s`` says for how long at least no collective has
+    begun or ended there. From STILL_S on, the answer also has the result of ``summarize_dumps``.
+    Ranks look only when asked, so ask twice.
     """
     token = uuid.uuid4().hex
-    asked = {rank for rank in ranks if _ask(NodeFiles(shm).collective_question(rank), token)}
-    found: dict[int, Json] = {}
+    listening_ranks = {
+        rank for rank in ranks if _ask(NodeFiles(shm).collective_question(rank), token)
+    }
+    answers: dict[int, Json] = {}
     deadline = time.monotonic() + ANSWER_S
-    while len(found) < len(asked) and time.monotonic() < deadline:
+    while len(answers) < len(listening_ranks) and time.monotonic() < deadline:
         time.sleep(0.01)
-        for rank in asked - found.keys():
+        for rank in listening_ranks - answers.keys():
             with contextlib.suppress(OSError, ValueError):  # release 0.1 answers with a list
                 answer = asdict(
                     read_rank_json(NodeFiles(shm).collective_answer(rank), CollectiveAnswer)
                 )
-                found |= {rank: answer} if answer["asked"] == token else {}
-    return found
+                if answer["asked"] == token:  # else it answers an earlier query
+                    answers[rank] = answer
+    return answers
 
 
 def _ask(question: Path, token: str) -> bool:

@@ -20,20 +20,21 @@ LIMIT_S = 2.0
 def wait_until_idle() -> None:
     """Release the GIL until gloo's threads sleep, at most for LIMIT_S."""
     deadline = time.monotonic() + LIMIT_S
-    before: list[str] = []
-    while (states := _states()) and time.monotonic() < deadline:
-        # Twice, because a thread also sleeps while it waits for the GIL.
-        if states == before and "R" not in states:
+    previous_states: list[str] = []
+    while (states := _read_gloo_thread_states()) and time.monotonic() < deadline:
+        # None may be running ("R") twice in a row: a thread also sleeps while it waits for the GIL.
+        if states == previous_states and "R" not in states:
             return
-        before = states
+        previous_states = states
         time.sleep(POLL_S)
 
 
-def _states() -> list[str]:
-    found = []
+def _read_gloo_thread_states() -> list[str]:
+    """Return the Linux state of each of gloo's worker threads, such as "R" or "S"."""
+    states = []
     for file in Path("/proc/self/task").glob("*/stat"):
         with contextlib.suppress(OSError):
             thread = parse_process_stat(file.read_bytes())
             if thread.name == b"pt_gloo_runloop":
-                found.append(thread.state)
-    return found
+                states.append(thread.state)
+    return states

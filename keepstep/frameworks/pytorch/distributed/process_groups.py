@@ -47,34 +47,39 @@ def watch_collectives(world_size: int) -> None:
     answer_questions(Path(shm), int(os.environ["KEEPSTEP_RANK"]))
 
 
-def _create_group(create: Any, *args: Any, **options: Any) -> Any:
-    call = inspect.signature(create).bind(*args, **options)
-    given = call.arguments
-    FLIGHT_RECORDER.attempt(_watch_accelerator, given["backend"], given["group_size"])
-    if not dist.is_initialized() and os.environ.get("KEEPSTEP_WORLD_SIZE") == str(
-        given["group_size"]
-    ):
-        given["store"] = _hide_old_keys(given["store"], given["group_rank"])
+def _create_group(original: Any, *args: Any, **options: Any) -> Any:
+    """Wrap torch's ``_new_process_group_helper``, which returns a new group and its store."""
+    call = inspect.signature(original).bind(*args, **options)
+    arguments = call.arguments
+    FLIGHT_RECORDER.attempt(_watch_accelerator, arguments["backend"], arguments["group_size"])
+    is_default_group = not dist.is_initialized()
+    if is_default_group and os.environ.get("KEEPSTEP_WORLD_SIZE") == str(arguments["group_size"]):
+        arguments["store"] = _hide_old_keys(arguments["store"], arguments["group_rank"])
     with cut_untrusted_peers("the port of a process group"):
-        created = create(*call.args, **call.kwargs)
-    TIMEOUTS.attempt(lambda: note_timeout(created[0], given.get("timeout")))
-    return created
+        group_and_store = original(*call.args, **call.kwargs)
+    TIMEOUTS.attempt(lambda: note_timeout(group_and_store[0], arguments.get("timeout")))
+    return group_and_store
 
 
 def _watch_accelerator(backend: str, group_size: int) -> None:
-    if set(dist.BackendConfig(dist.Backend(backend)).get_device_backend_map().values()) != {"gloo"}:
+    """Call ``watch_collectives`` before a group is created, unless that uses only gloo."""
+    backend_by_device = dist.BackendConfig(dist.Backend(backend)).get_device_backend_map()
+    if set(backend_by_device.values()) != {"gloo"}:
         watch_collectives(dist.get_world_size() if dist.is_initialized() else group_size)
 
 
-def _hide_old_keys(store: Any, rank: int) -> Any:
-    """Return the store for a default group.
+def _hide_old_keys(store: dist.Store | None, rank: int) -> dist.Store | None:
+    """Return the store for a default group, under a new prefix if this rank has joined before.
 
-    The programs of a shell script share one, and would connect to each other's old addresses.
+    The programs of a shell script share one store, and would connect to each other's old addresses.
     """
+    if store is None:
+        return None
     # A backend that needs no store may get one that cannot count.
     with contextlib.suppress(RuntimeError):
-        if store is not None and (joins := store.add(f"keepstep/joins/{rank}", 1)) > 1:
-            return dist.PrefixStore(f"join-{joins}", store)
+        join_count = store.add(f"keepstep/joins/{rank}", 1)
+        if join_count > 1:
+            return dist.PrefixStore(f"join-{join_count}", store)
     return store
 
 
@@ -85,7 +90,7 @@ def _guard_groups() -> None:
 
 
 def _install_hooks() -> None:
-    """A script runs with any version of PyTorch, so a hook that does not fit only warns."""
+    """Install all our hooks in PyTorch. One that does not fit this version only gives a warning."""
     MISSING_GPUS.attempt(check_at_first_use)
     try:
         _guard_groups()

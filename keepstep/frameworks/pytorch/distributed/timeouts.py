@@ -22,10 +22,10 @@ from keepstep.patches.pytorch import TIMEOUTS
 NEVER = timedelta(days=7)  # in milliseconds, it still fits into 32 bits
 # They pass their own copy of PyTorch's default; Lightning passes the original.
 TRAINERS = ("transformers", "deepspeed")
-_chosen: weakref.WeakSet[Any] = weakref.WeakSet()  # groups whose timeout the user has set
+_groups_with_user_timeout: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
 
 
-def _defaults() -> tuple[timedelta | None, ...]:
+def _default_timeouts() -> tuple[timedelta | None, ...]:
     return dist.constants.default_pg_timeout, dist.constants.default_pg_nccl_timeout
 
 
@@ -33,11 +33,13 @@ def note_timeout(group: Any, timeout: timedelta | None) -> None:
     """Remember whether the user has chosen the timeout. Call it while the group is created."""
     if not isinstance(group, dist.ProcessGroup):  # this rank is not a member
         return
-    of_trainer = timeout == dist.constants.default_pg_timeout and any(
+    is_trainers_default = timeout == dist.constants.default_pg_timeout and any(
         name in sys.modules for name in TRAINERS
     )
-    if not of_trainer and not any(timeout is default for default in _defaults()):
-        _chosen.add(group)
+    # Compare by identity, because the user may have chosen an equal value.
+    is_torch_default = any(timeout is default for default in _default_timeouts())
+    if not is_trainers_default and not is_torch_default:
+        _groups_with_user_timeout.add(group)
 
 
 def lift_timeouts(device: torch.device) -> None:
@@ -50,11 +52,13 @@ def lift_timeouts(device: torch.device) -> None:
     if "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC" not in os.environ:
         os.environ.setdefault("TORCH_NCCL_ENABLE_MONITORING", "0")
     for group, (_, store) in c10d._world.pg_map.items():
-        for kind in () if group in _chosen else {"cpu", device.type}:
-            # It may have no backend there, or one without a timeout.
+        if group in _groups_with_user_timeout:
+            continue
+        for device_type in {"cpu", device.type}:
+            # The group may have no backend for this device, or one without a timeout.
             with contextlib.suppress(AttributeError, RuntimeError):
-                backend = group._get_backend(torch.device(kind))
+                backend = group._get_backend(torch.device(device_type))
                 # The hook does not see groups that were split off another.
-                if backend.options._timeout in _defaults():
+                if backend.options._timeout in _default_timeouts():
                     backend._set_default_timeout(NEVER)
                     store.set_timeout(NEVER)  # the first collective waits there for rank 0

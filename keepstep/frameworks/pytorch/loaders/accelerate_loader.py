@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from itertools import chain, islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from keepstep.dataloading.base import LoaderPosition, has_length
 from keepstep.dataloading.batch_tracker import EARLY, BatchTracker
@@ -22,71 +22,87 @@ from keepstep.patches.data import PREPARED_LOADER
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.tree import StateError
 
+if TYPE_CHECKING:
+    from accelerate.data_loader import DataLoaderDispatcher, DataLoaderShard
+
 
 class PreparedPosition(LoaderPosition):
-    """Becomes the loader's ``keepstep_position``, and takes over its passes and its state."""
+    """Tracks the position of a loader from ``accelerator.prepare``.
 
-    def __init__(self, run: RunContext, loader: Any) -> None:
+    It becomes the loader's ``keepstep_position``, and takes over its ``__iter__``, ``state_dict``
+    and ``load_state_dict``.
+    """
+
+    def __init__(self, run: RunContext, loader: DataLoaderShard | DataLoaderDispatcher) -> None:
         if not PREPARED_LOADER.fits(DataLoaderAdapter=loader):
             raise StateError(
                 "restore: KeepStep cannot follow a loader of this version of accelerate. "
                 "Use 1.6 or newer, and the newest KeepStep"
             )
         self._loader = loader
-        self._start = _patch(type(loader))
-        self._data = DataPosition(run, checks_order=False)
-        self.feed = BatchTracker(lambda _: None)  # ``BatchTrackerGroup`` gives it a voice
+        self._original_iter = _patch_loader_class(type(loader))
+        self._position = DataPosition(run, checks_order=False)
+        self.feed = BatchTracker(lambda _: None)  # ``BatchTrackerGroup`` sets its ``warn``
         self.feed.order_warning = check_order(loader.base_dataloader)
-        self._states: dict[int, dict[str, Any]] = {}  # after each batch that a prefetcher may hold
-        self._loaded: dict[str, Any] | None = None  # until the next pass has begun
+        # The state after each batch that a prefetcher may still hold.
+        self._state_by_batch: dict[int, dict[str, Any]] = {}
+        self._loaded_state: dict[str, Any] | None = None  # until the next pass has begun
         # The newest batch ends its epoch, and the loader has not counted that yet.
-        self._is_last = False
-        self._is_native = False  # this pass continues from a state of accelerate's own
-        self._early = any(each is loader for each in loader.gradient_state.dataloader_references)
+        self._is_last_batch = False
+        self._has_native_state = False  # this pass continues from a state of accelerate's own
+        self._was_read_before_restore = any(
+            each is loader for each in loader.gradient_state.dataloader_references
+        )
         vars(loader).update(
             keepstep_position=self, state_dict=self.state_dict, load_state_dict=self.load_state_dict
         )
 
     def __iter__(self) -> Iterator[Any]:
-        return self._start(self._loader)
+        """Return accelerate's own iterator over the loader, without our tracking."""
+        return self._original_iter(self._loader)
 
     def batches(self) -> Iterator[Any]:
-        feed = self.feed
-        data = self._data
-        self._states[feed.handed_out] = self._state()
-        data.taken = data.taken if self._loaded else 0
-        self._early = False
+        """Yield one pass over the loader, from the restored position if there is one.
+
+        It stands in for the loader's ``__iter__``, and remembers the states that snapshots may
+        need.
+        """
+        tracker = self.feed
+        position = self._position
+        self._state_by_batch[tracker.handed_out] = self._current_state()
+        if not self._loaded_state:
+            position.taken = 0
+        self._was_read_before_restore = False
         batches = (
             iter(self)
-            if self._is_native
-            else data.batches(self, [self._loader], self._loader.iteration)
+            if self._has_native_state
+            else position.batches(self, [self._loader], self._loader.iteration)
         )
-        with isolate_worker_seeds():
+        with isolate_worker_seeds():  # the first batch starts the workers
             first = iter(list(islice(batches, 1)))
-        self._loaded = None
+        self._loaded_state = None
         for batch in chain(first, batches):
-            self._is_last = self._loader.end_of_dataloader
-            self._states = {
+            self._is_last_batch = self._loader.end_of_dataloader
+            self._state_by_batch = {
                 number: state
-                for number, state in self._states.items()
-                if number >= feed.oldest_needed
+                for number, state in self._state_by_batch.items()
+                if number >= tracker.oldest_needed
             }
-            if feed.needs_history():
-                self._states[feed.handed_out + 1] = self._state()
-            feed.hand_out()
+            if tracker.needs_history():
+                self._state_by_batch[tracker.handed_out + 1] = self._current_state()
+            tracker.hand_out()
             yield batch
-        data.taken = 0
-        self._is_last = False
-        self._is_native = False
-        feed.end()
+        position.taken = 0
+        self._is_last_batch = False
+        self._has_native_state = False
+        tracker.end()
 
     def is_between_epochs(self) -> bool:
-        state = self._lagging()
-        return (
-            state.get("taken") == 0
-            if state
-            else self._is_last or not (self._data.taken or self._is_native)
-        )
+        lagging = self._lagging_state()
+        if lagging:
+            return lagging.get("taken") == 0
+        is_inside_epoch = self._position.taken or self._has_native_state
+        return self._is_last_batch or not is_inside_epoch
 
     def has_common_ends(self, world_size: int) -> bool:
         return (
@@ -95,46 +111,52 @@ class PreparedPosition(LoaderPosition):
             or has_length(self._loader)
         )
 
-    def _lagging(self) -> dict[str, Any] | None:
-        return (
-            self._states.get(self.feed.used())
-            if self.feed.threaded or self.feed.used() < self.feed.handed_out
-            else None
-        )
+    def _lagging_state(self) -> dict[str, Any] | None:
+        """Return the state after training's last batch, or None if the loader is not ahead."""
+        if self.feed.threaded or self.feed.used() < self.feed.handed_out:
+            return self._state_by_batch.get(self.feed.used())
+        return None
 
-    def _state(self) -> dict[str, Any]:
-        if self._is_native:
+    def _current_state(self) -> dict[str, Any]:
+        """Return the state after the newest batch that the loader has produced."""
+        if self._has_native_state:
             return dict(type(self._loader).state_dict(self._loader))
-        return self._loaded or self._data.state_dict(self._is_last) | {
-            "epoch": self._loader.iteration + self._is_last
-        }
+        if self._loaded_state:
+            return self._loaded_state
+        state = self._position.state_dict(self._is_last_batch)
+        epoch = self._loader.iteration + 1 if self._is_last_batch else self._loader.iteration
+        return state | {"epoch": epoch}
 
     def state_dict(self) -> dict[str, Any]:
-        if self._early:
+        if self._was_read_before_restore:
             self.feed.warn(EARLY)
-        return dict(self._lagging() or self._state())
+        return dict(self._lagging_state() or self._current_state())
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._is_native = "taken" not in state
-        self._is_last = False
-        if self._is_native:
+        self._has_native_state = "taken" not in state  # accelerate has saved it, not we
+        self._is_last_batch = False
+        if self._has_native_state:
             self._loader.base_dataloader.load_state_dict(state)
         else:
-            self._data.load_state_dict(state)
-            self._loaded, self._loader.iteration = state | self._data.import_mark(), state["epoch"]
+            self._position.load_state_dict(state)
+            self._loader.iteration = state["epoch"]
+            self._loaded_state = state | self._position.import_mark()
 
 
-def _patch(kind: Any) -> Callable[[Any], Iterator[Any]]:
+def _patch_loader_class(loader_class: Any) -> Callable[[Any], Iterator[Any]]:
     """Send the passes of this class's loaders through their position, if they have one.
 
     Return the original ``__iter__``.
     """
-    start: Callable[[Any], Iterator[Any]] = getattr(kind.__iter__, "original", kind.__iter__)
+    # If we have patched the class before, its ``__iter__`` carries the original.
+    original_iter: Callable[[Any], Iterator[Any]] = getattr(
+        loader_class.__iter__, "original", loader_class.__iter__
+    )
 
     def followed(loader: Any) -> Any:
         position = vars(loader).get("keepstep_position")
-        return start(loader) if position is None else position.batches()
+        return original_iter(loader) if position is None else position.batches()
 
-    vars(followed)["original"] = start
-    PREPARED_LOADER.replace(kind, __iter__=followed)
-    return start
+    vars(followed)["original"] = original_iter
+    PREPARED_LOADER.replace(loader_class, __iter__=followed)
+    return original_iter

@@ -36,12 +36,14 @@ class BatchesLoader:
     """Iterate over the rest of the current epoch. ``options`` are passed to DataLoader."""
 
     def __init__(self, position: BatchSource, dataset: Any, options: dict[str, Any]) -> None:
-        taken = sorted(
+        reserved_options = sorted(
             options.keys()
             & {"batch_size", "shuffle", "sampler", "batch_sampler", "drop_last", "generator"}
         )
-        if taken:
-            raise ValueError(f"data.loader: leave out {taken[0]}, because Batches sets it")
+        if reserved_options:
+            raise ValueError(
+                f"data.loader: leave out {reserved_options[0]}, because Batches sets it"
+            )
         if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__getitem__"):
             raise ValueError(
                 "data.loader: the dataset needs __getitem__ and __len__. "
@@ -54,13 +56,13 @@ class BatchesLoader:
             )
         self.dataset = dataset  # as in a DataLoader
         self._position = position
-        seeded = (
+        wrapped_dataset = (
             _SeededDataset(dataset, position.seed)
             if options.get("num_workers")
             else _PlainDataset(dataset)
         )
-        self._loader = DataLoader(
-            seeded,
+        self._loader: DataLoader[Any] = DataLoader(
+            wrapped_dataset,  # type: ignore[arg-type]  # any object with __getitems__ works
             batch_sampler=_BatchSampler(position),
             generator=torch.Generator().manual_seed(0),
             **options,
@@ -90,10 +92,10 @@ class _BatchSampler:
         return len(self._position)
 
     def __iter__(self) -> Iterator[list[tuple[int, int]]]:
-        epoch, numbers = self._position.remaining()
+        epoch, batch_numbers = self._position.remaining()
         return (
             [(epoch, int(sample)) for sample in self._position.samples(epoch, number)]
-            for number in numbers
+            for number in batch_numbers
         )
 
 
@@ -105,11 +107,11 @@ class _PlainDataset:
     def __init__(self, dataset: Any) -> None:
         self.dataset = dataset
 
-    def __getitems__(self, places: list[tuple[int, int]]) -> list[Any]:
-        numbers = [number for _, number in places]
+    def __getitems__(self, epochs_and_indices: list[tuple[int, int]]) -> list[Any]:
+        indices = [index for _, index in epochs_and_indices]
         if hasattr(self.dataset, "__getitems__"):
-            return list(self.dataset.__getitems__(numbers))
-        return [self.dataset[number] for number in numbers]
+            return list(self.dataset.__getitems__(indices))
+        return [self.dataset[index] for index in indices]
 
 
 class _SeededDataset:
@@ -121,22 +123,22 @@ class _SeededDataset:
         self.dataset = dataset
         self.seed = seed
 
-    def __getitems__(self, places: list[tuple[int, int]]) -> list[Any]:
+    def __getitems__(self, epochs_and_indices: list[tuple[int, int]]) -> list[Any]:
         if hasattr(self.dataset, "__getitems__"):
-            self._seed(*places[0])
-            return list(self.dataset.__getitems__([number for _, number in places]))
-        found = []
-        for epoch, number in places:
-            self._seed(epoch, number)
-            found.append(self.dataset[number])
-        return found
+            self._seed(*epochs_and_indices[0])
+            return list(self.dataset.__getitems__([index for _, index in epochs_and_indices]))
+        samples = []
+        for epoch, index in epochs_and_indices:
+            self._seed(epoch, index)
+            samples.append(self.dataset[index])
+        return samples
 
-    def _seed(self, epoch: int, number: int) -> None:
-        low, high = (
-            int(word)
-            for word in np.random.SeedSequence([self.seed, epoch, number]).generate_state(2)
-        )
-        random.seed(low << 32 | high)
-        np.random.seed(low)
+    def _seed(self, epoch: int, index: int) -> None:
+        """Seed the global generators of Python, NumPy and torch for one sample."""
+        words = np.random.SeedSequence([self.seed, epoch, index]).generate_state(2)
+        first_word, second_word = map(int, words)
+        seed_64_bits = first_word << 32 | second_word
+        random.seed(seed_64_bits)
+        np.random.seed(first_word)  # it takes only 32 bits
         # torch.manual_seed would also queue a CUDA call each time.
-        torch.default_generator.manual_seed(low << 32 | high)
+        torch.default_generator.manual_seed(seed_64_bits)

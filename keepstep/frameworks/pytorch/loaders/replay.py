@@ -47,11 +47,12 @@ from keepstep.state.parts import (
 )
 from keepstep.state.pickle_guard import restrict_pickle
 
-# Batches: one to start the loader, one that fetches ahead, and the last one that was used.
-RELOADED = 3
-SAMPLED = 32  # values of each tensor that stand for a batch
+# A restart loads this many used batches again: one to start the loader, one that fetches ahead,
+# and the last one that was used.
+RELOADED_BATCHES = 3
+SAMPLED_VALUES = 32  # values of each tensor that stand for a batch
 # Attributes that may lead to random generators.
-HOLDERS = (
+GENERATOR_HOLDERS = (
     "base_dataloader",
     "batch_sampler",
     "sampler",
@@ -60,13 +61,13 @@ HOLDERS = (
     "collate_fn",
     "data_collator",
 )
-DIFFERS = (
+BATCH_DIFFERS_WARNING = (
     "Batch {number} of epoch {epoch} differs from before the restart. "
     "Training continues, but not bit for bit. "
     "Set the random seed before you build or split the dataset, "
     "and keep no other changing state in the dataset or its sampler"
 )
-UNKNOWN = (
+UNKNOWN_LOADER_WARNING = (
     "The training data is a {kind}. "
     "A restart reads the epoch again, but loses any state of this object. Use a torch DataLoader"
 )
@@ -85,7 +86,8 @@ class RunContext(Protocol):
 class DataPosition:
     """The position in the training data, as a part for ``run.restore``.
 
-    ``taken`` counts the batches of this epoch.
+    ``taken`` counts the batches that training has taken in this epoch. ``checks_order``: warn about
+    loaders whose order a restart cannot repeat.
     """
 
     def __init__(self, run: RunContext, checks_order: bool = True) -> None:
@@ -94,55 +96,60 @@ class DataPosition:
         self.skipped = 0  # batches that the sampler leaves out in this epoch
         self.seed: list[int] = []  # for this epoch's batches in worker processes
         self._run = run
-        self._generators: dict[str, Any] = {}
-        self._restored: dict[str, Any] = {}  # state of the generators, until we know the loaders
-        # Random state before the epoch, and before each of its last two batches.
-        self._marks: list[Any] = []
-        self._sample: list[torch.Tensor] = []  # of the last batch
-        self._expected: int | None = None
+        self._generators: dict[str, Any] = {}  # those that the loaders hold, by path
+        self._restored_generator_states: dict[str, Any] = {}  # until we know the loaders
+        # Three random states: before the epoch, and before each of its last two batches.
+        self._rng_states: list[Any] = []
+        self._last_batch_sample: list[torch.Tensor] = []
+        self._expected_checksum: int | None = None  # of that sample, from before the restart
         self._seeker = LoaderSeeker()
-        self._dataset: Any = None  # see ``find_persistent_dataset``
-        self._began_with: Any = None  # its state before this epoch
-        self._is_imported = False  # the restored state, until the dataset has loaded it
-        self._joined = 1  # batches of the loader in one batch of training
+        self._persistent_dataset: Any = None  # see ``find_persistent_dataset``
+        self._dataset_state_at_epoch_start: Any = None
+        self._is_imported = False  # the restored state is imported, and not yet in the dataset
+        self._loader_batches_per_batch = 1  # more if accelerate joins batches for all ranks
 
     def batches(self, source: Iterable[Any], loaders: Sequence[Any], epoch: int) -> Iterator[Any]:
         """Yield the rest of an epoch from ``source``, which reads ``loaders``.
 
-        Set ``taken`` to 0 once the epoch has ended.
+        The caller must set ``taken`` to 0 once the epoch has ended.
         """
-        self._warn_about_unknown(loaders)
+        self._warn_about_unsafe_loaders(loaders)
         self._generators = {
-            path: found
+            path: generator
             for i, loader in enumerate(loaders)
-            for path, found in _generators(loader, str(i))
+            for path, generator in _find_generators(loader, str(i))
         }
-        self._set_generators(self._restored)
-        self._restored, self.seed = {}, [torch.initial_seed(), self._run.rank, epoch]
-        if not (self.taken and self._marks):
-            self._marks, self._expected, self._seeker = [self._mark()] * 3, None, LoaderSeeker()
-        self._follow_dataset(find_persistent_dataset(loaders[0]))
-        iterator = self._read(source, loaders)
+        self._set_generators(self._restored_generator_states)
+        self._restored_generator_states = {}
+        self.seed = [torch.initial_seed(), self._run.rank, epoch]
+        resumes_midway = self.taken and self._rng_states
+        if not resumes_midway:
+            self._rng_states = [self._get_rng_state()] * 3
+            self._expected_checksum = None
+            self._seeker = LoaderSeeker()
+        self._track_persistent_dataset(find_persistent_dataset(loaders[0]))
+
+        numbered_batches = self._read_numbered_batches(source, loaders)
         if self.taken:
             with self._run.phase("restore"):
-                self._replay(iterator, epoch)
-        mark = self._mark()
-        for _, batch in iterator:
-            self.taken, self._marks[1:], self._sample = (
-                self.taken + 1,
-                [self._marks[2], mark],
-                list(_sample(batch)),
-            )
-            self._anchor()  # drops those that no snapshot needs
+                self._replay(numbered_batches, epoch)
+        before_batch = self._get_rng_state()
+        for _, batch in numbered_batches:
+            self._last_batch_sample = list(_sample_batch(batch))
+            self.taken += 1
+            # Keep the state before the epoch, and shift those before the last two batches.
+            self._rng_states[1:] = [self._rng_states[2], before_batch]
+            self._advance_anchor()  # drops the anchors that no snapshot needs
             yield batch
-            mark = self._mark()
+            before_batch = self._get_rng_state()
 
-    def _warn_about_unknown(self, loaders: Sequence[Any]) -> None:
+    def _warn_about_unsafe_loaders(self, loaders: Sequence[Any]) -> None:
+        """Warn about data that is not a DataLoader, or whose order a restart cannot repeat."""
         for number, loader in enumerate(loaders, 1):
             kind = type(loader).__name__
             if not isinstance(loader, DataLoader):
                 self._run._session.warn(
-                    EventReason.STATE_NOT_SAVED, kind, UNKNOWN.format(kind=kind)
+                    EventReason.STATE_NOT_SAVED, kind, UNKNOWN_LOADER_WARNING.format(kind=kind)
                 )
             elif self._checks_order and (
                 warning := check_order(getattr(loader, "base_dataloader", loader))
@@ -152,23 +159,33 @@ class DataPosition:
                 )
                 self._run._session.warn(EventReason.STATE_NOT_SAVED, text, text)
 
-    def _follow_dataset(self, dataset: Any) -> None:
-        # After a restart.
-        if dataset is not None and self._dataset is None and self._began_with is not None:
+    def _track_persistent_dataset(self, dataset: Any) -> None:
+        """At the start of an epoch, remember the dataset's state. After a restart, load it instead.
+
+        ``dataset`` is the result of ``find_persistent_dataset``, and may be None.
+        """
+        has_restored_state = (
+            self._persistent_dataset is None and self._dataset_state_at_epoch_start is not None
+        )
+        if dataset is None:
+            self._dataset_state_at_epoch_start = None
+        elif has_restored_state:
             with restrict_pickle(self._is_imported):
-                dataset.load_state_dict(deepcopy(self._began_with))
+                dataset.load_state_dict(deepcopy(self._dataset_state_at_epoch_start))
         else:
-            self._began_with = None if dataset is None else copy_dataset_state(dataset)
-        self._dataset = dataset
+            self._dataset_state_at_epoch_start = copy_dataset_state(dataset)
+        self._persistent_dataset = dataset
         self._is_imported = False
 
-    def _read(self, source: Iterable[Any], loaders: Sequence[Any]) -> Iterator[tuple[int, Any]]:
-        """Yield batches with their numbers, counted from 1."""
-        known = _data_generators(loaders)
-        with self._skipping(loaders):
+    def _read_numbered_batches(
+        self, source: Iterable[Any], loaders: Sequence[Any]
+    ) -> Iterator[tuple[int, Any]]:
+        """Yield the batches that are not skipped, with their numbers in the epoch, from 1 on."""
+        generators_before_start = _find_data_generator_paths(loaders)
+        with self._skip_used_batches(loaders):
             numbered = enumerate(source, self.skipped + 1)
             first = list(islice(numbered, 1))  # some loaders only start now
-        for path in _data_generators(loaders) - known:
+        for path in _find_data_generator_paths(loaders) - generators_before_start:
             warn_state_lost(
                 self._run,
                 f"the random generator {path}",
@@ -178,91 +195,109 @@ class DataPosition:
             yield first.pop()
             yield from numbered
 
-    def _skipping(self, loaders: Sequence[Any]) -> AbstractContextManager[Any]:
-        """Make a single loader of a known kind leave out used batches, if it starts in this
-        context.
+    def _skip_used_batches(self, loaders: Sequence[Any]) -> AbstractContextManager[Any]:
+        """Return a context in which the loader starts without its used batches. Set ``skipped``.
 
-        Other loaders have to read them.
+        That works only for a single loader of a known kind. Others have to read those batches.
         """
-        outer = loaders[0]
+        outer = loaders[0]  # it may be a wrapper from accelerate
         loader = outer.base_dataloader if _is_known_wrapper(outer) else outer
-        known = len(loaders) == 1 and _is_known_loader(loader)
-        self.skipped = max(0, self.taken - RELOADED) if known else 0
-        # That iterator began without us.
-        if known and isinstance_by_name(loader, LOADER) and loader._initial_iter_for_state_dict:
+        can_skip = len(loaders) == 1 and _is_known_loader(loader)
+        self.skipped = max(0, self.taken - RELOADED_BATCHES) if can_skip else 0
+        if can_skip and isinstance_by_name(loader, LOADER) and loader._initial_iter_for_state_dict:
+            # An early ``state_dict`` has created an iterator without us. Drop it.
             loader.load_state_dict({})
-        if not known or isinstance_by_name(outer, DISPATCHER) or not _has_indices(loader):
+
+        can_skip_in_sampler = (
+            can_skip and not isinstance_by_name(outer, DISPATCHER) and _has_indices(loader)
+        )
+        if not can_skip_in_sampler:
             if any(getattr(each, "persistent_workers", False) for each in loaders):
                 warn_state_lost(
                     self._run,
                     "the random state of persistent loader workers",
                     "Turn off persistent workers if they use it",
                 )
-            return self._seeking(outer, loader) if known else nullcontext()
-        for path in _data_generators(loaders) if loader.num_workers else ():
-            warn_state_lost(
-                self._run,
-                f"each loader worker's copy of {path}",
-                "If batches draw from it, use the global random generators instead",
-            )
-        return SKIP_BATCHES.swap(
-            loader,
-            batch_sampler=_ResumingSampler(loader.batch_sampler, self, loader.num_workers > 0),
-        )
+            return self._seek_or_read_ahead(outer, loader) if can_skip else nullcontext()
 
-    def _seeking(self, outer: Any, loader: Any) -> AbstractContextManager[Any]:
-        kept = 0
-        # Rank 0 reads for all ranks, and fills up the epoch's last batch from the first one.
+        if loader.num_workers:
+            for path in _find_data_generator_paths(loaders):
+                warn_state_lost(
+                    self._run,
+                    f"each loader worker's copy of {path}",
+                    "If batches draw from it, use the global random generators instead",
+                )
+        sampler = _ResumingSampler(loader.batch_sampler, self, for_workers=loader.num_workers > 0)
+        return SKIP_BATCHES.swap(loader, batch_sampler=sampler)
+
+    def _seek_or_read_ahead(
+        self, outer: Any, loader: DataLoader[Any]
+    ) -> AbstractContextManager[Any]:
+        """Return a context in which ``loader`` starts through the seeker, which skips used batches.
+
+        ``outer`` is accelerate's wrapper around the loader, or else the loader itself.
+        """
+        kept = 0  # the first batches of the epoch, which are needed although they were used
         if isinstance_by_name(outer, DISPATCHER):
+            # Rank 0 reads for all ranks, and fills up the epoch's last batch from the first one.
             if outer.state.process_index:
                 return nullcontext()
-            kept = self._joined = (
-                1
-                if outer.split_batches or getattr(outer, "submesh_tp", None)
-                else outer.state.num_processes
+            reads_one_batch_for_all = outer.split_batches or getattr(outer, "submesh_tp", None)
+            self._loader_batches_per_batch = (
+                1 if reads_one_batch_for_all else outer.state.num_processes
             )
+            kept = self._loader_batches_per_batch
+        # A seek would not restore the workers' copies of the collator's random generators.
         seeks = has_position(loader) and not (
-            loader.num_workers and any(_generators(loader.collate_fn, ""))
+            loader.num_workers and any(_find_generators(loader.collate_fn, ""))
         )
-        batches = partial(
-            self._seeker.batches, seeks=seeks, skipped=self.skipped * self._joined, kept=kept
-        )
-        kind = next(kind for kind in type(loader).__mro__ if "__iter__" in vars(kind))
-        return SKIP_BATCHES.wrap(
-            kind,
-            __iter__=lambda start, each: batches(each, start) if each is loader else start(each),
+        skipped = self.skipped * self._loader_batches_per_batch
+        seek = partial(self._seeker.batches, seeks=seeks, skipped=skipped, kept=kept)
+
+        def iterate(original_iter: Any, instance: Any) -> Any:
+            return seek(instance, original_iter) if instance is loader else original_iter(instance)
+
+        defining_class = next(base for base in type(loader).__mro__ if "__iter__" in vars(base))
+        return SKIP_BATCHES.wrap(defining_class, __iter__=iterate)
+
+    def _advance_anchor(self) -> SeekAnchor | None:
+        """Return the anchor to which a restart from here would seek, and forget earlier ones."""
+        return self._seeker.advance(
+            (self.taken - RELOADED_BATCHES) * self._loader_batches_per_batch
         )
 
-    def _anchor(self) -> SeekAnchor | None:
-        return self._seeker.advance((self.taken - RELOADED) * self._joined)
+    def _replay(self, numbered_batches: Iterator[tuple[int, Any]], epoch: int) -> None:
+        """Read and drop the used batches, with the random states that they had before the restart.
 
-    def _replay(self, iterator: Iterator[tuple[int, Any]], epoch: int) -> None:
-        now = self._mark()
-        self._rewind(self._marks[0])
-        for number, batch in iterator:
-            if number == self.taken:
-                self._sample = list(_sample(batch))
+        Warn if the last of them differs from the saved checksum.
+        """
+        current_rng_state = self._get_rng_state()
+        self._set_rng_state(self._rng_states[0])  # so the epoch gets the same order
+        for number, batch in numbered_batches:
+            batches_left = self.taken - number
+            if batches_left == 0:
+                self._last_batch_sample = list(_sample_batch(batch))
                 break
-            if self.taken - number < RELOADED:
-                self._rewind(self._marks[number - self.taken])
-        self._rewind(now)
-        if self._expected not in (None, self._checksum()):
-            self._run._session.warn(
-                EventReason.STATE_NOT_SAVED, "data", DIFFERS.format(number=self.taken, epoch=epoch)
-            )
+            if batches_left < RELOADED_BATCHES:  # the next batch is one of the last two
+                self._set_rng_state(self._rng_states[-batches_left])
+        self._set_rng_state(current_rng_state)
+        if self._expected_checksum not in (None, self._checksum()):
+            warning = BATCH_DIFFERS_WARNING.format(number=self.taken, epoch=epoch)
+            self._run._session.warn(EventReason.STATE_NOT_SAVED, "data", warning)
 
-    def _mark(self) -> dict[str, Any]:
+    def _get_rng_state(self) -> dict[str, Any]:
+        """Return the states of the global generators, and under "own" those of the loaders."""
         return (
             get_random_state()
             | {"torch": torch.get_rng_state(), "own": self._generator_states()}
             | device_random_state(self._run.device or CPU)
         )
 
-    def _rewind(self, mark: dict[str, Any]) -> None:
-        set_random_state(mark)
-        torch.set_rng_state(mark["torch"])
-        set_device_random_state(self._run.device or CPU, mark)
-        self._set_generators(mark["own"])
+    def _set_rng_state(self, rng_state: dict[str, Any]) -> None:
+        set_random_state(rng_state)
+        torch.set_rng_state(rng_state["torch"])
+        set_device_random_state(self._run.device or CPU, rng_state)
+        self._set_generators(rng_state["own"])
 
     def _generator_states(self) -> dict[str, Any]:
         return {path: get_part_state(generator) for path, generator in self._generators.items()}
@@ -272,7 +307,8 @@ class DataPosition:
             restore_part(self._generators[path], states[path])
 
     def _checksum(self) -> int:
-        return zlib.crc32(repr([values.tolist() for values in self._sample]).encode())
+        """Return a checksum of the sample of the last batch."""
+        return zlib.crc32(repr([values.tolist() for values in self._last_batch_sample]).encode())
 
     def state_dict(self, has_ended: bool = False) -> dict[str, Any]:
         """Return the position for a snapshot.
@@ -280,42 +316,45 @@ class DataPosition:
         ``has_ended``: the epoch is over, although ``taken`` is not 0 yet.
         """
         taken = 0 if has_ended else self.taken
-        stream = {
-            "anchor": self._anchor(),
-            "dataset": self._began_with
-            if taken or self._dataset is None
-            else copy_dataset_state(self._dataset),
+        anchor = self._advance_anchor()
+        if taken or self._persistent_dataset is None:
+            dataset_state = self._dataset_state_at_epoch_start
+        else:  # between epochs, the next one starts from the current state
+            dataset_state = copy_dataset_state(self._persistent_dataset)
+        return {
+            "taken": taken,
+            "marks": list(self._rng_states),
+            "own": self._restored_generator_states or self._generator_states(),
+            "checksum": self._checksum(),
+            "anchor": anchor,
+            "dataset": dataset_state,
+            **self.import_mark(),
         }
-        own = self._restored or self._generator_states()
-        return (
-            {"taken": taken, "marks": list(self._marks), "own": own, "checksum": self._checksum()}
-            | stream
-            | self.import_mark()
-        )
 
     def import_mark(self) -> dict[str, bool]:
-        """Return an addition to imported state that is saved again unused.
+        """Return an entry that marks a saved position as imported, while it is still unused.
 
-        A restart would otherwise trust it as the job's own.
+        Without it, a restart would trust the imported state as the job's own.
         """
         return {"imported": True} if self._is_imported else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.taken, self._marks, self._restored, self._expected = (
-            state["taken"],
-            state["marks"],
-            state["own"],
-            state["checksum"],
-        )
+        """Take a saved position. The next call of ``batches`` applies it to the loaders."""
+        self.taken = state["taken"]
+        self._rng_states = state["marks"]
+        self._restored_generator_states = state["own"]
+        self._expected_checksum = state["checksum"]
         self._is_imported = SOURCES.is_imported or "imported" in state
-        self._seeker, self._dataset, self._began_with = (
-            LoaderSeeker(state.get("anchor"), self._is_imported),
-            None,
-            state.get("dataset"),
-        )
+        self._seeker = LoaderSeeker(state.get("anchor"), self._is_imported)
+        self._persistent_dataset = None
+        self._dataset_state_at_epoch_start = state.get("dataset")
 
 
 def _is_known_wrapper(loader: Any) -> bool:
+    """Return whether it is a loader from accelerate that we can see through to its base loader.
+
+    It must have accelerate's own ``__iter__``, fit our patches, and skip no batches by itself.
+    """
     if isinstance_by_name(loader, DISPATCHER) and not PREPARED_LOADER.fits(
         DataLoaderDispatcher=loader
     ):
@@ -328,6 +367,7 @@ def _is_known_wrapper(loader: Any) -> bool:
 
 
 def _is_known_loader(loader: Any) -> bool:
+    """Return whether it is a DataLoader with its original ``__iter__`` that fits our patches."""
     if isinstance_by_name(loader, LOADER) and not STATEFUL_LOADER.fits(StatefulDataLoader=loader):
         return False
     return _iterates_as(
@@ -335,13 +375,15 @@ def _is_known_loader(loader: Any) -> bool:
     ) and SKIP_BATCHES.fits(DataLoader=loader)
 
 
-def _iterates_as(loader: Any, *names: str) -> bool:
+def _iterates_as(loader: Any, *class_names: str) -> bool:
     """Whether the loader has the ``__iter__`` of one of these classes."""
-    kinds = (kind for kind in type(loader).__mro__ if f"{kind.__module__}.{kind.__name__}" in names)
-    return any(type(loader).__iter__ is vars(kind)["__iter__"] for kind in kinds)
+    named_bases = (
+        base for base in type(loader).__mro__ if f"{base.__module__}.{base.__name__}" in class_names
+    )
+    return any(type(loader).__iter__ is vars(base)["__iter__"] for base in named_bases)
 
 
-def _has_indices(loader: Any) -> bool:
+def _has_indices(loader: DataLoader[Any]) -> bool:
     """Whether the sampler alone decides what a batch holds."""
     has_state = isinstance_by_name(loader, LOADER) and hasattr(loader.dataset, "state_dict")
     return (
@@ -352,7 +394,10 @@ def _has_indices(loader: Any) -> bool:
 
 
 class _ResumingSampler:
-    """A batch sampler that starts at the position."""
+    """Wraps a batch sampler, and leaves out the batches that ``position`` skips.
+
+    ``for_workers``: each batch also seeds the worker process that loads it.
+    """
 
     def __init__(self, sampler: Any, position: DataPosition, for_workers: bool) -> None:
         self._sampler = sampler
@@ -367,14 +412,16 @@ class _ResumingSampler:
 
     def __iter__(self) -> Iterator[Any]:
         return (
-            self._seeded()
+            self._iter_seeded()
             if self._for_workers
             else islice(self._sampler, self._position.skipped, None)
         )
 
-    def _seeded(self) -> Iterator[_SeededIndices]:
-        """Start the sampler only at the first batch, because torch calls ``iter`` twice for new
-        workers and once for reused ones.
+    def _iter_seeded(self) -> Iterator[_SeededIndices]:
+        """Yield the remaining batches of indices, each with its seed.
+
+        As a generator, this starts the sampler only at the first batch. That matters because torch
+        calls ``iter`` twice for new workers, and once for reused ones.
         """
         for number, indices in islice(enumerate(self._sampler), self._position.skipped, None):
             yield _SeededIndices(indices, [*self._position.seed, number])
@@ -394,11 +441,11 @@ class _SeededIndices:
 
 
 def _seed_worker(indices: Any, seed: list[int]) -> Any:
-    seeds = np.random.SeedSequence(seed).generate_state(3).tolist()
-    for set_seed, number in zip(
-        (random.seed, np.random.seed, torch.default_generator.manual_seed), seeds, strict=True
-    ):
-        set_seed(number)
+    """Seed the global generators when a worker unpickles ``_SeededIndices``. Return the indices."""
+    python_seed, numpy_seed, torch_seed = np.random.SeedSequence(seed).generate_state(3).tolist()
+    random.seed(python_seed)
+    np.random.seed(numpy_seed)
+    torch.default_generator.manual_seed(torch_seed)
     return indices
 
 
@@ -413,32 +460,34 @@ def _patched_loaders(patch: LibraryPatch, **wrappers: Any) -> Iterator[None]:
 
 
 def suppress_loaders() -> AbstractContextManager[Any]:
-    """Make loaders yield nothing, and drop a state that they have loaded: our position counts from
-    the start of the epoch.
+    """Return a context in which all loaders yield nothing in this thread.
+
+    A StatefulDataLoader also drops a state that it has loaded, because our position counts from the
+    start of the epoch.
     """
 
-    def idle(start: Any, loader: Any) -> Any:
+    def iterate_nothing(original_iter: Any, loader: Any) -> Any:
         if isinstance_by_name(loader, LOADER):
             loader.next_iter_state = None
         return iter(())
 
-    return _patched_loaders(SKIP_BATCHES, __iter__=limit_to_thread(idle))
+    return _patched_loaders(SKIP_BATCHES, __iter__=limit_to_thread(iterate_nothing))
 
 
 def isolate_worker_seeds() -> AbstractContextManager[Any]:
-    """Give loaders with persistent workers their own generator.
+    """Return a context in which loaders with persistent workers draw from a separate generator.
 
-    They draw one seed per process, so a restart would draw one too many.
+    Such a loader draws its workers' seed once per process, so a restart would draw once too often.
     """
 
-    def get_iterator(start: Any, loader: Any) -> Any:
+    def get_iterator(original: Any, loader: DataLoader[Any]) -> Any:
         if not loader.persistent_workers:
-            return start(loader)
+            return original(loader)
         generator = torch.Generator().manual_seed(
             (loader.generator or torch.default_generator).initial_seed()
         )
         with WORKER_SEEDS.swap(loader, generator=generator):
-            return start(loader)
+            return original(loader)
 
     return _patched_loaders(WORKER_SEEDS, _get_iterator=limit_to_thread(get_iterator))
 
@@ -451,41 +500,49 @@ def warn_state_lost(run: RunContext, lost: str, remedy: str) -> None:
     )
 
 
-def _data_generators(loaders: Sequence[Any]) -> set[str]:
+def _find_data_generator_paths(loaders: Sequence[Any]) -> set[str]:
     """Return the paths of the random generators in datasets and collators."""
     return {
         path
         for loader in loaders
         for name in ("dataset", "collate_fn")
-        for path, _ in _generators(getattr(loader, name, None), name)
+        for path, _ in _find_generators(getattr(loader, name, None), name)
     }
 
 
-def _generators(owner: Any, path: str, visited: tuple[int, ...] = ()) -> Iterator[tuple[str, Any]]:
-    """Yield the random generators that a loader, its samplers, its dataset and its
-    collator hold.
+def _find_generators(
+    owner: Any, path: str, visited: tuple[int, ...] = ()
+) -> Iterator[tuple[str, Any]]:
+    """Yield (path, generator) for the random generators of a loader, or of one of its members.
+
+    The search follows the attributes in GENERATOR_HOLDERS. ``visited`` has the ids on the way here.
     """
     fields = getattr(owner, "__dict__", {})
-    if (
+    # A seeded collator of transformers would create its generator only at its first batch.
+    has_uncreated_generator = (
         hasattr(type(owner), "create_rng")
         and fields.get("seed") is not None
-        and fields.get("generator", False) is None
-    ):
-        owner.create_rng()  # the collators of transformers would wait for their first batch
+        and "generator" in fields
+        and fields["generator"] is None
+    )
+    if has_uncreated_generator:
+        owner.create_rng()
     for name, value in fields.items():
         if is_generator(value):
             yield f"{path}.{name}", value
-        elif name in HOLDERS and id(value) not in visited:
-            yield from _generators(value, f"{path}.{name}", (*visited, id(value)))
+        elif name in GENERATOR_HOLDERS and id(value) not in visited:
+            yield from _find_generators(value, f"{path}.{name}", (*visited, id(value)))
 
 
-def _sample(batch: Any) -> Iterator[torch.Tensor]:
-    """Yield a few values of each tensor in a batch.
+def _sample_batch(batch: Any) -> Iterator[torch.Tensor]:
+    """Yield a few values of each dense tensor in a batch.
 
     They are copies, because training may change the batch.
     """
     if type(batch) is torch.Tensor and batch.layout is torch.strided and not batch.is_nested:
-        yield batch.detach().flatten()[:: batch.numel() // SAMPLED | 1].clone()
+        stride = batch.numel() // SAMPLED_VALUES | 1  # an odd number
+        yield batch.detach().flatten()[::stride].clone()
     elif isinstance(batch, Mapping | list | tuple):
-        for item in islice(batch.values() if isinstance(batch, Mapping) else batch, SAMPLED):
-            yield from _sample(item)
+        items = batch.values() if isinstance(batch, Mapping) else batch
+        for item in islice(items, SAMPLED_VALUES):
+            yield from _sample_batch(item)

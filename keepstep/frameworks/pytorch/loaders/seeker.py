@@ -15,7 +15,7 @@ from itertools import chain, islice
 from typing import Any
 
 import torch
-from torch.utils.data import IterableDataset, get_worker_info
+from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from keepstep.common.progress import PROGRESS
 from keepstep.dataloading.random_draws import global_generator_states, has_drawn
@@ -26,14 +26,15 @@ from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.pickle_guard import restrict_pickle
 from keepstep.state.tree import CAPTURE_ERRORS, flatten_tree
 
-# The number of batches before it, and the state of each worker's dataset; None if it has no
-# samples.
+# An anchor has the number of batches before it, and the state of each worker's dataset. A state is
+# None if that worker has given no samples. Snapshots hold it, so it is a plain tuple.
 SeekAnchor = tuple[int, list[Any]]
 IteratorFactory = Callable[[Any], Iterator[Any]]  # a loader's ``__iter__``
 
 
-def has_position(loader: Any) -> bool:
-    dataset = loader.dataset
+def has_position(loader: DataLoader[Any]) -> bool:
+    """Return whether we can seek in the loader, by loading a state into its iterable dataset."""
+    dataset: Any = loader.dataset
     if (
         loader.persistent_workers
         or not getattr(loader, "in_order", True)
@@ -42,7 +43,7 @@ def has_position(loader: Any) -> bool:
         return False
     if isinstance_by_name(dataset, STREAM):
         return can_seek(dataset)
-    # In another loader, these methods may mean something else.
+    # Outside a StatefulDataLoader, a dataset's ``state_dict`` may mean something else.
     return (
         isinstance_by_name(loader, LOADER)
         and hasattr(dataset, "state_dict")
@@ -51,27 +52,21 @@ def has_position(loader: Any) -> bool:
 
 
 def find_persistent_dataset(loader: Any) -> Any:
-    """Return the dataset of a StatefulDataLoader if its state may carry over to the next epoch.
-
-    Else return None.
-    """
-    loader = (
-        getattr(loader, "base_dataloader", loader)
-        if isinstance_by_name(loader, *PREPARED)
-        else loader
-    )
-    has_state = (
+    """Return a StatefulDataLoader's dataset if its state may carry over between epochs, or None."""
+    if isinstance_by_name(loader, *PREPARED):
+        loader = getattr(loader, "base_dataloader", loader)
+    has_state_in_this_process = (
         isinstance_by_name(loader, LOADER)
         and not loader.num_workers
         and hasattr(loader.dataset, "state_dict")
     )
+    if not has_state_in_this_process:
+        return None
     # A stream of ``datasets`` would begin each later pass at a loaded state.
-    if has_state and not any(
-        isinstance_by_name(each, STREAM)
-        for each in (loader.dataset, *getattr(loader.dataset, "__dict__", {}).values())
-    ):
-        return loader.dataset
-    return None
+    attributes = getattr(loader.dataset, "__dict__", {}).values()
+    if any(isinstance_by_name(each, STREAM) for each in (loader.dataset, *attributes)):
+        return None
+    return loader.dataset
 
 
 class LoaderSeeker:
@@ -82,33 +77,44 @@ class LoaderSeeker:
         self._is_imported = is_imported
 
     def advance(self, count: int) -> SeekAnchor | None:
-        """Return the last anchor with at most ``count`` batches before it, and forget the earlier
-        ones.
-        """
-        while len(self._anchors) > 1 and self._anchors[1][0] <= count:
+        """Return the last anchor with at most ``count`` batches before it. Drop earlier ones."""
+        while len(self._anchors) > 1 and _count_batches_before(self._anchors[1]) <= count:
             del self._anchors[0]
-        return self._anchors[0] if self._anchors and self._anchors[0][0] <= count else None
+        if self._anchors and _count_batches_before(self._anchors[0]) <= count:
+            return self._anchors[0]
+        return None
 
     def batches(
-        self, loader: Any, start: IteratorFactory, seeks: bool, skipped: int, kept: int
+        self,
+        loader: DataLoader[Any],
+        original_iter: IteratorFactory,
+        seeks: bool,
+        skipped: int,
+        kept: int,
     ) -> Iterator[Any]:
-        """Return the batches of an epoch, without the ``skipped`` ones that follow the first
-        ``kept``.
+        """Return an epoch's first ``kept`` batches, leave out the next ``skipped``, and go on.
+
+        ``seeks``: the dataset has a position. Then we jump to an anchor if there is one that fits.
+        Otherwise we read and drop the skipped batches.
         """
+        worker_count = max(1, loader.num_workers)
         anchor = self.advance(skipped)
-        if anchor and kept and not loader.num_workers and starts_over(anchor[1][0]):
-            anchor = None  # a function that remembers samples must not see the first ones twice
-        if seeks and anchor and len(anchor[1]) == max(1, loader.num_workers):
-            # A snapshot would make it our own, maybe before a worker has refused it.
-            if self._is_imported:
-                self._anchors = []
-            # Both iterators draw the same seed for their workers.
-            with torch.random.fork_rng(devices=[]):
-                head = list(islice(start(loader), kept)) if kept else []
-            return chain(
-                head,
-                _skip_batches(self._started(loader, start, anchor), 0, kept + skipped - anchor[0]),
-            )
+        if anchor:
+            batches_before, worker_states = anchor
+            # A function that remembers samples must not see the kept ones twice.
+            would_read_twice = kept and not loader.num_workers and starts_over(worker_states[0])
+            if seeks and not would_read_twice and len(worker_states) == worker_count:
+                # A snapshot would make an imported anchor our own, maybe before a worker refuses
+                # it.
+                if self._is_imported:
+                    self._anchors = []
+                # Both iterators draw the same seed for their workers.
+                with torch.random.fork_rng(devices=[]):
+                    kept_batches = list(islice(original_iter(loader), kept)) if kept else []
+                from_anchor = self._start_at_anchor(loader, original_iter, anchor)
+                left_to_skip = kept + skipped - batches_before
+                return chain(kept_batches, _skip_batches(from_anchor, kept=0, skipped=left_to_skip))
+
         self._anchors = []
         if skipped:
             print(
@@ -116,51 +122,71 @@ class LoaderSeeker:
                 "batches again",
                 flush=True,
             )
-        batches = (
-            self._started(loader, start, (0, [None] * max(1, loader.num_workers)))
-            if seeks
-            else start(loader)
-        )
-        return _skip_batches(batches, kept, skipped, self.advance)
+        if seeks:  # record anchors for the next restart
+            epoch_start: SeekAnchor = (0, [None] * worker_count)
+            batches = self._start_at_anchor(loader, original_iter, epoch_start)
+        else:
+            batches = original_iter(loader)
+        return _skip_batches(batches, kept, skipped, on_skip=self.advance)
 
-    def _started(self, loader: Any, start: IteratorFactory, anchor: SeekAnchor) -> Iterator[Any]:
-        dataset = (
-            ExactStream(loader.dataset)
-            if isinstance_by_name(loader.dataset, STREAM)
-            else loader.dataset
-        )
+    def _start_at_anchor(
+        self, loader: DataLoader[Any], original_iter: IteratorFactory, anchor: SeekAnchor
+    ) -> Iterator[Any]:
+        """Start the loader with each worker's dataset at ``anchor``, and return its batches."""
+        batches_before, worker_states = anchor
+        dataset: Any = loader.dataset
+        if isinstance_by_name(dataset, STREAM):
+            dataset = ExactStream(dataset)
         collate = _ReportingCollate(
             dataset, loader.collate_fn, loader.batch_size, self._is_imported
         )
-        begin = partial(collate.begin, deepcopy(anchor[1]))
-        if not loader.num_workers:
-            begin(None, 0)
+        start_worker = partial(collate.start_worker, deepcopy(worker_states))
+        if not loader.num_workers:  # this process is the only worker
+            start_worker(worker_init_fn=None, worker=0)
         with SKIP_BATCHES.swap(
             loader,
             dataset=dataset,
             collate_fn=collate,
-            worker_init_fn=partial(begin, loader.worker_init_fn),
+            worker_init_fn=partial(start_worker, loader.worker_init_fn),
         ):
-            return self._anchored(start(loader), anchor[0], list(anchor[1]))
+            return self._record_anchors(original_iter(loader), batches_before, list(worker_states))
 
-    def _anchored(self, reported: Iterator[Any], first: int, states: list[Any]) -> Iterator[Any]:
-        previous = -1
-        is_known = True
-        for count, (batch, report) in enumerate(reported, first):
-            if is_known and report.worker <= previous:
-                self._anchors.append((count, list(states)))
-            previous = report.worker
-            states[report.worker] = report.state
-            is_known &= report.state is not None
+    def _record_anchors(
+        self,
+        reported_batches: Iterator[tuple[Any, _WorkerStateReport]],
+        batches_before: int,
+        worker_states: list[Any],
+    ) -> Iterator[Any]:
+        """Yield the batches without their reports, and add an anchor at each round of workers."""
+        previous_worker = -1
+        are_states_known = True
+        for count, (batch, report) in enumerate(reported_batches, batches_before):
+            begins_round = report.worker <= previous_worker
+            if are_states_known and begins_round:
+                self._anchors.append((count, list(worker_states)))
+            previous_worker = report.worker
+            worker_states[report.worker] = report.state
+            if report.state is None:
+                are_states_known = False
             yield batch
 
 
+def _count_batches_before(anchor: SeekAnchor) -> int:
+    batch_count, _ = anchor
+    return batch_count
+
+
 def _skip_batches(
-    batches: Iterator[Any], kept: int, skipped: int, passed: Callable[[int], Any] = int
+    batches: Iterator[Any], kept: int, skipped: int, on_skip: Callable[[int], Any] | None = None
 ) -> Iterator[Any]:
+    """Yield ``kept`` batches, drop the next ``skipped``, and yield the rest.
+
+    For each dropped batch, ``on_skip`` gets the number of those that were dropped before it.
+    """
     yield from islice(batches, kept)
     for count, _ in enumerate(islice(batches, skipped)):
-        passed(count)
+        if on_skip:
+            on_skip(count)
         PROGRESS.show()
     yield from batches
 
@@ -172,7 +198,7 @@ class _WorkerStateReport:
 
 
 class _ReportingCollate:
-    """A ``collate_fn`` that adds a report to each batch."""
+    """A ``collate_fn`` that sends the state of its worker's dataset along with each batch."""
 
     def __init__(
         self, dataset: Any, collate: Callable[[Any], Any], batch_size: int | None, is_imported: bool
@@ -182,38 +208,37 @@ class _ReportingCollate:
         self._batch_size = batch_size
         self._worker = 0
         self._is_imported = is_imported
-        self._generators: dict[str, Any] | None = None  # of a worker process, at its start
+        self._initial_rng_states: dict[str, Any] | None = None  # of a worker process, at its start
 
-    def begin(
-        self, states: list[Any], initialize: Callable[[int], None] | None, worker: int
+    def start_worker(
+        self, worker_states: list[Any], worker_init_fn: Callable[[int], None] | None, worker: int
     ) -> None:
-        if initialize:
-            initialize(worker)
-        self._worker, self._generators = (
-            worker,
-            global_generator_states() if get_worker_info() else None,
-        )
-        if states[worker] is not None:
+        """Run the script's ``worker_init_fn``, and load this worker's state into the dataset."""
+        if worker_init_fn:
+            worker_init_fn(worker)
+        self._worker = worker
+        self._initial_rng_states = global_generator_states() if get_worker_info() else None
+        if worker_states[worker] is not None:
             with restrict_pickle(self._is_imported):
-                self._dataset.load_state_dict(states[worker])
+                self._dataset.load_state_dict(worker_states[worker])
 
     def __call__(self, samples: Any) -> tuple[Any, _WorkerStateReport]:
-        # The dataset may have reset its position.
+        # A short batch is the last one, after which the dataset may have reset its position.
         has_ended = self._batch_size is not None and len(samples) < self._batch_size
         batch = self._collate(samples)
-        drew = self._generators is not None and has_drawn(
-            self._generators, global_generator_states()
+        # The dataset's state would not bring back the random generators of this worker.
+        drew_random_numbers = self._initial_rng_states is not None and has_drawn(
+            self._initial_rng_states, global_generator_states()
         )
-        return batch, _WorkerStateReport(
-            self._worker, None if has_ended or drew else copy_dataset_state(self._dataset)
-        )
+        state = None if has_ended or drew_random_numbers else copy_dataset_state(self._dataset)
+        return batch, _WorkerStateReport(self._worker, state)
 
 
 def copy_dataset_state(dataset: Any) -> Any:
     """Return a copy of the dataset's state, or None if no snapshot could hold it."""
     try:
         state = dataset.state_dict()
-        flatten_tree(state)
+        flatten_tree(state)  # raises for a type that a snapshot cannot hold
     except CAPTURE_ERRORS:  # the script may never call that method
         return None
     return deepcopy(state)

@@ -4,7 +4,7 @@ steps meanwhile.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch.distributed._functional_collectives import AsyncCollectiveTensor
@@ -42,6 +42,7 @@ class TorchQueue:
         torch.accelerator.synchronize(self._device)
 
     def read_later(self, value: Any) -> PendingScalar | None:
+        """Start to copy a one-element tensor to the host. Return None for any other value."""
         if (
             not isinstance(value, torch.Tensor)
             or value.device.type != self._device.type
@@ -49,14 +50,17 @@ class TorchQueue:
         ):
             return None
         if isinstance(value, DTensor):
-            # What ``item`` reads; a collective would hang if only some ranks pass the metric.
-            value = value.detach().to_local()
+            # Read the local value, like ``item``. A collective would hang if only some ranks pass
+            # the metric.
+            value = cast(DTensor, value.detach()).to_local()
         if isinstance(value, AsyncCollectiveTensor):
             value = value.wait()  # only the stream waits
         # A subclass may compute with the copy before it has arrived.
-        plain = (
+        is_plain = (
             type(value) in (torch.Tensor, torch.nn.Parameter)
             and value.layout is torch.strided
             and not value.is_complex()
         )
-        return PendingScalar(value.detach().resolve_neg()) if plain and value.numel() == 1 else None
+        if not is_plain or value.numel() != 1:  # a local shard may be empty
+            return None
+        return PendingScalar(value.detach().resolve_neg())

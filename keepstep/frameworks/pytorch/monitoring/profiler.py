@@ -21,7 +21,7 @@ WAIT_S = 30.0  # for our trace to end; limited, because training may depend on t
 _script_profilers: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()  # by id
 
 
-class _OurProfiler(torch.profiler.profile):  # type: ignore[misc]
+class _OurProfiler(torch.profiler.profile):
     """KeepStep's profiler, with its own type so that we never mistake one for the script's."""
 
 
@@ -37,10 +37,12 @@ def record_trace(folder: Path, stop: Callable[[], None]) -> Iterator[None]:
             "the script trains outside its main thread, where a trace can crash it. "
             "Call run.step in the main thread"
         )
-    owner, ended = threading.get_ident(), threading.Event()
+    tracing_thread = threading.get_ident()
+    ended = threading.Event()
 
     def make_way() -> None:
-        if threading.get_ident() == owner:
+        """Before a profiler of the script starts, end our trace, or wait until it has ended."""
+        if threading.get_ident() == tracing_thread:
             stop()
         elif not ended.wait(WAIT_S):
             raise RuntimeError(
@@ -49,8 +51,8 @@ def record_trace(folder: Path, stop: Callable[[], None]) -> Iterator[None]:
             )
 
     try:
-        # First, so that no thread starts a profiler between the check and ours.
-        with _precede_profilers(make_way):
+        # Hook first, so that no thread starts a profiler between the check and ours.
+        with _call_before_profilers(make_way):
             if torch.autograd.profiler._is_profiler_enabled or _script_profilers:
                 raise RuntimeError(
                     "the script has its own profiler, and PyTorch allows only one. "
@@ -63,7 +65,7 @@ def record_trace(folder: Path, stop: Callable[[], None]) -> Iterator[None]:
         ended.set()
 
 
-def _precede_profilers(make_way: Callable[[], None]) -> ExitStack:
+def _call_before_profilers(make_way: Callable[[], None]) -> ExitStack:
     """Call ``make_way`` before any profiler starts, until the result is closed."""
 
     def start(original: Any, profiler: Any) -> Any:
@@ -72,10 +74,14 @@ def _precede_profilers(make_way: Callable[[], None]) -> ExitStack:
         return original(profiler)
 
     PROFILER.check(torch=torch)
-    module = torch.autograd.profiler
+    autograd_profiler = torch.autograd.profiler
     with PROFILER.wrap(torch.profiler.profile, prepare_trace=start) as hooks:
-        for kind in (module.profile, module.emit_nvtx, module.emit_itt):
-            hooks.enter_context(PROFILER.wrap(kind, __enter__=start))
+        for profiler_class in (
+            autograd_profiler.profile,
+            autograd_profiler.emit_nvtx,
+            autograd_profiler.emit_itt,
+        ):
+            hooks.enter_context(PROFILER.wrap(profiler_class, __enter__=start))
         return hooks.pop_all()
 
 

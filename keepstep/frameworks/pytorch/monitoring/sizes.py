@@ -22,13 +22,13 @@ from keepstep.state.arrays import isinstance_by_name
 
 def is_data_parallel(parts: dict[str, Any]) -> bool:
     """Whether each rank trains the whole model on a batch of its own."""
-    sizes = [ddp.process_group.size() for ddp in find_ddp_modules(parts).values()]
-    sizes += [
+    replica_counts = [ddp.process_group.size() for ddp in find_ddp_modules(parts).values()]
+    replica_counts += [
         part.dp_world_size
         for part in map(unwrap_compiled, parts.values())
         if is_engine(part) and not part.has_moe_layers
     ]
-    return dist.get_world_size() in (1, *sizes) or is_sharded_over_all(parts)
+    return dist.get_world_size() in (1, *replica_counts) or is_sharded_over_all(parts)
 
 
 def gradient_bytes(parts: dict[str, Any]) -> int | None:
@@ -37,41 +37,48 @@ def gradient_bytes(parts: dict[str, Any]) -> int | None:
     Return None if this rank may know only a part of the model, as in a pipeline.
     """
     models = [part for part in parts.values() if isinstance(part, torch.nn.Module)]
-    updated = {
+    optimized_params = {
         id(param): param
         for part in parts.values()
         if isinstance(part, torch.optim.Optimizer)
         for param in list_parameters(part)
     }
-    # A teacher or an average may require gradients too. DeepSpeed's optimizers know only copies of
-    # the parameters.
-    trained = [
-        model for model in models if not updated.keys().isdisjoint(map(id, model.parameters()))
+    # Take the models that an optimizer trains, because a teacher or an average may require
+    # gradients too. Fall back to all: DeepSpeed's optimizers know only copies of the parameters.
+    trained_models = [
+        model
+        for model in models
+        if not optimized_params.keys().isdisjoint(map(id, model.parameters()))
     ] or models
-    meshes = {
+    mesh_sizes = {
         param.device_mesh.size()
-        for model in trained
+        for model in trained_models
         for param in model.parameters()
         if isinstance(param, DTensor)
     }
-    if not is_data_parallel(parts) and dist.get_world_size() not in meshes:
+    if not is_data_parallel(parts) and dist.get_world_size() not in mesh_sizes:
         return None
-    return sum(dict(size for model in trained for size in _sizes(model)).values()) or None
+    bytes_by_id: dict[int, int] = {}  # so that a shared parameter counts once
+    for model in trained_models:
+        bytes_by_id.update(_iter_parameter_sizes(model))
+    return sum(bytes_by_id.values()) or None
 
 
-def _sizes(model: Any) -> Iterator[tuple[int, int]]:
+def _iter_parameter_sizes(model: torch.nn.Module) -> Iterator[tuple[int, int]]:
     """Yield (id, bytes of all shards) for each trainable parameter."""
-    for flat in (
-        each._handle.flat_param
-        for each in model.modules()
-        if isinstance(each, FullyShardedDataParallel) and each._handle
-    ):
-        for number, shape in enumerate(flat._shapes):
-            if (flat._params[number] if flat._params else flat).requires_grad:
-                yield id(flat._param_infos[number]), math.prod(shape) * flat.element_size()
+    for module in model.modules():
+        if not isinstance(module, FullyShardedDataParallel) or not module._handle:
+            continue
+        flat: Any = module._handle.flat_param
+        for index, shape in enumerate(flat._shapes):
+            # FSDP keeps the original parameters only with ``use_orig_params``.
+            param = flat._params[index] if flat._params else flat
+            if param.requires_grad:
+                yield id(flat._param_infos[index]), math.prod(shape) * flat.element_size()
     for param in model.parameters():
         if param.requires_grad and "_fsdp_flattened" not in vars(param):
-            yield id(param), getattr(param, "ds_numel", param.numel()) * param.element_size()
+            element_count = getattr(param, "ds_numel", param.numel())  # ZeRO 3 has the full count
+            yield id(param), element_count * param.element_size()
 
 
 def global_batch_size(batch_sampler: Any, parts: dict[str, Any]) -> int | None:
@@ -84,6 +91,7 @@ def global_batch_size(batch_sampler: Any, parts: dict[str, Any]) -> int | None:
     replicas = getattr(getattr(batch_sampler, "sampler", None), "num_replicas", None)
     if isinstance(replicas, int):
         return size * replicas
-    ranks: int = dist.get_world_size()
-    may_load_for_all = ranks > 1 and "accelerate" in sys.modules
-    return size * ranks if is_data_parallel(parts) and not may_load_for_all else None
+    world_size: int = dist.get_world_size()
+    # With accelerate, rank 0 may load the batches for all ranks.
+    may_load_for_all = world_size > 1 and "accelerate" in sys.modules
+    return size * world_size if is_data_parallel(parts) and not may_load_for_all else None

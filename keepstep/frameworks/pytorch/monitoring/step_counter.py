@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from functools import cache
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import torch
 import xxhash
@@ -37,21 +37,23 @@ from keepstep.protocol.node_files import NodeFiles, write_atomically
 from keepstep.protocol.protection import NEVER_RESTORES, FirstUpdate
 from keepstep.protocol.status_page import StatusPage, unix_time
 
+if TYPE_CHECKING:
+    from torch.utils.hooks import RemovableHandle
+
 SAMPLE_SIZE = 64  # values of each parameter
 
 
-TAKEOVER = 3  # another update becomes the lead if it runs this often without the lead
-# A step that exceeds both, the second as a multiple of the usual time, included other work.
+TAKEOVER_UPDATES = 3  # another update becomes the lead if it runs this often without the lead
+# A step has included other work if it took over PAUSE_S, and over PAUSE_FACTOR times the usual.
 PAUSE_S = 1.0
 PAUSE_FACTOR = 3.0
-_hooks: list[Any] = []
+_hooks: list[RemovableHandle] = []
 
 
 def count_steps(before_update: Callable[[Optimizer], None] | None = None) -> None:
-    """Install the hooks.
+    """Install hooks that count the updates of all optimizers. They do nothing outside of a job.
 
-    They do nothing outside of a job. ``before_update`` may call this function, but not
-    ``stop_counting``.
+    ``before_update`` runs before each update. It may call this function, but not ``stop_counting``.
     """
     _counter.before_update = before_update
     if _hooks:
@@ -61,7 +63,7 @@ def count_steps(before_update: Callable[[Optimizer], None] | None = None) -> Non
     except PatchMismatch as error:
         STEP_COUNTING.report_failure(error)
         return
-    # Not before it is needed, because importing the compiler takes seconds.
+    # Apply the decorator only at the first update, because importing the compiler takes seconds.
     uncompiled = cache(torch.compiler.disable)
 
     def before(optimizer: Optimizer, args: Any, options: Any) -> None:
@@ -77,9 +79,7 @@ def count_steps(before_update: Callable[[Optimizer], None] | None = None) -> Non
 
 
 def check_next_update() -> None:
-    """Check the protection again before the next update, because that belongs to another
-    training.
-    """
+    """Check the job's protection again before the next update, which begins another training."""
 
     def check(optimizer: Optimizer) -> None:
         _counter.before_update = None
@@ -104,53 +104,64 @@ def pause_counting() -> Iterator[None]:
         _counter._is_off = was_off
 
 
+class _UpdateKey(NamedTuple):
+    """Identifies a kind of update. One optimizer may update its groups one after the other."""
+
+    optimizer: weakref.ref[Optimizer]
+    first_parameter_id: int
+
+
 class _StepCounter:
+    """Turns optimizer updates into steps on the status page. Only those of the lead count."""
+
     def __init__(self) -> None:
         self.before_update: Callable[[Optimizer], None] | None = None
-        self._is_off = self._has_entered = False
-        self._page: _StepPublisher | None = None
-        # With the id of its first parameter.
-        self._lead: tuple[weakref.ref[Optimizer], int] | None = None
-        # Updates since the last step.
-        self._uncounted: Counter[tuple[weakref.ref[Optimizer], int]] = Counter()
-        self._checked_state = 0  # id of the lead's state; ``load_state_dict`` replaces that
-        self._first_state = 0  # the same at the first step
-        self._initial: InitialWeights | None = None
+        self._is_off = False
+        self._has_entered = False  # the newest call was ``enter``, not ``leave``
+        self._publisher: _StepPublisher | None = None  # None until the first step
+        self._lead: _UpdateKey | None = None
+        self._uncounted: Counter[_UpdateKey] = Counter()  # the updates since the last step
+        # ``load_state_dict`` replaces an optimizer's ``state``, so its id reveals a load. These are
+        # the ids at the lead's last checked update, and at the first step.
+        self._checked_state_id = 0
+        self._first_state_id = 0
+        self._initial_weights: InitialWeights | None = None
 
     def enter(self, optimizer: Optimizer) -> None:
-        """Note that an optimizer's update begins. Raises ProtectionTooLow."""
-        is_outermost = not self._has_entered
+        """Note that an optimizer's update begins. Raises ProtectionTooLow.
+
+        Before the first step, sample the weights, and check that the job may train unprotected.
+        """
+        is_outermost = not self._has_entered  # a wrapper's ``step`` calls another one
         self._has_entered = True
-        if (
-            (self._page and not self.before_update)
-            or self._is_off
-            or "KEEPSTEP_SHM" not in os.environ
-        ):
+        has_nothing_to_check = self._publisher and not self.before_update
+        if has_nothing_to_check or self._is_off or "KEEPSTEP_SHM" not in os.environ:
             return
         changes_weights = True
         with contextlib.suppress(Exception):  # ``leave`` reports an unusual optimizer
-            changes_weights = not _has_no_rate(optimizer)
-            if changes_weights and not self._page and _first_update_file():
-                self._initial = InitialWeights(optimizer)
-        if changes_weights and self.before_update:
-            if is_outermost:
-                self.before_update(optimizer)
-        elif changes_weights:
+            changes_weights = not _has_zero_learning_rate(optimizer)
+            if changes_weights and not self._publisher and _first_update_file():
+                self._initial_weights = InitialWeights(optimizer)
+        if not changes_weights:
+            return
+        if not self.before_update:
             require_protection(NEVER_RESTORES)
+        elif is_outermost:
+            self.before_update(optimizer)
 
     def leave(self, optimizer: Optimizer) -> None:
-        # A wrapper's ``step`` calls another one.
-        is_innermost = self._has_entered
+        """Count an update that has finished. After an error, stop counting."""
+        is_innermost = self._has_entered  # a wrapper's ``step`` calls another one
         self._has_entered = False
         if self._is_off or not is_innermost:
             return
         try:
-            self._updated(optimizer)
+            self._count_update(optimizer)
         except Exception as error:  # an unusual optimizer must not end the script
             self._is_off = True
-            # Else an incident would take the last counted step for the script's last one.
-            if self._page:
-                self._page.status_page.forget_restored()
+            # Otherwise an incident would treat the last counted step as the script's last one.
+            if self._publisher:
+                self._publisher.status_page.forget_restored()
                 _forget_first_update()
             print(
                 "keepstep: The job will show no more steps, because counting them failed: "
@@ -159,70 +170,84 @@ class _StepCounter:
                 flush=True,
             )
 
-    def _updated(self, optimizer: Optimizer) -> None:
-        first = next(
+    def _count_update(self, optimizer: Optimizer) -> None:
+        """Publish a step if this update is the first one, the lead's, or takes over as the lead."""
+        first_parameter = next(
             (parameter for group in optimizer.param_groups for parameter in group["params"]), None
         )
-        update = (weakref.ref(optimizer), id(first))
-        page = self._page
+        update = _UpdateKey(weakref.ref(optimizer), id(first_parameter))
+        publisher = self._publisher
         self._uncounted[update] += 1
-        if page is None or self._lead is None:
-            if _has_no_rate(optimizer):
+        if publisher is None or self._lead is None:
+            if _has_zero_learning_rate(optimizer):
                 return  # torch.distributed.checkpoint creates the state this way, before it loads
-            self._begin(optimizer, self._uncounted[update])
-        elif page.pid != os.getpid():
+            self._publish_first_step(optimizer, self._uncounted[update])
+        elif publisher.pid != os.getpid():  # this is a fork of the process that counts
             self._is_off = True
         elif update == self._lead:
-            if (
-                id(optimizer.state) != self._checked_state
-                and _read_optimizer_step(optimizer) != page.status_page.step + 1
-            ):
-                page.status_page.forget_restored()
-                if id(optimizer.state) != self._first_state:
-                    _forget_first_update()
-            self._checked_state = id(optimizer.state)
-            page.finish_step(page.status_page.step + 1)
-        elif self._lead[0]() is None or self._uncounted[update] >= TAKEOVER:
-            page.status_page.forget_restored()
+            self._check_for_loaded_state(optimizer, publisher.status_page)
+            publisher.finish_step(publisher.status_page.step + 1)
+        elif self._lead.optimizer() is None or self._uncounted[update] >= TAKEOVER_UPDATES:
+            # The lead is gone or idle, so we no longer know where this training has begun.
+            publisher.status_page.forget_restored()
             _forget_first_update()
-            page.finish_step(page.status_page.step + self._uncounted[update])
+            publisher.finish_step(publisher.status_page.step + self._uncounted[update])
         else:
             return
         self._lead = update
         self._uncounted.clear()
 
-    def _begin(self, optimizer: Optimizer, updates: int) -> None:
-        """Publish the first step. ``updates``: those of the optimizer in this process."""
-        # A CUDA graph runs no hook.
-        may_replay = any(group.get("capturable") for group in optimizer.param_groups)
-        if may_replay or (status_page := _claim_page()) is None:
+    def _check_for_loaded_state(self, optimizer: Optimizer, status_page: StatusPage) -> None:
+        """Withdraw the published starting point if the lead has loaded another step's state."""
+        state_id = id(optimizer.state)
+        is_unchecked = state_id != self._checked_state_id
+        if is_unchecked and _read_optimizer_step(optimizer) != status_page.step + 1:
+            status_page.forget_restored()
+            if state_id != self._first_state_id:
+                _forget_first_update()
+        self._checked_state_id = state_id
+
+    def _publish_first_step(self, optimizer: Optimizer, updates: int) -> None:
+        """Claim the status page, and publish the first step and the step from which it resumed.
+
+        ``updates`` is how often the optimizer has stepped in this process.
+        """
+        # The replay of a CUDA graph runs no hook, so we would miss its steps.
+        may_use_cuda_graph = any(group.get("capturable") for group in optimizer.param_groups)
+        status_page = None if may_use_cuda_graph else _claim_status_page()
+        if status_page is None:
             self._is_off = True
             return
-        self._page = _StepPublisher(status_page)
-        self._first_state = id(optimizer.state)
-        if status_page.step:
+        self._publisher = _StepPublisher(status_page)
+        self._first_state_id = id(optimizer.state)
+
+        # An earlier program of the job's shell script may have trained.
+        has_earlier_steps = bool(status_page.step)
+        if has_earlier_steps:
             _forget_first_update()
-        elif self._initial and (file := _first_update_file()):
-            write_atomically(file, json.dumps(asdict(self._initial.describe(optimizer))).encode())
-        if status_page.step or not (
-            step := _read_optimizer_step(optimizer)
-        ):  # an earlier program of the job's shell script may have trained
+        elif self._initial_weights and (file := _first_update_file()):
+            first_update = self._initial_weights.describe(optimizer)
+            write_atomically(file, json.dumps(asdict(first_update)).encode())
+
+        step = None if has_earlier_steps else _read_optimizer_step(optimizer)
+        if step:
+            has_resumed = step > updates
+            status_page.restored(step - 1 if has_resumed else 0)
+        else:
             status_page.forget_restored()
             step = status_page.step + 1
-        else:
-            status_page.restored(step - 1 if step > updates else 0)
-        self._page.finish_step(step)
+        self._publisher.finish_step(step)
 
 
 _counter = _StepCounter()
 
 
-def _has_no_rate(optimizer: Optimizer) -> bool:
+def _has_zero_learning_rate(optimizer: Optimizer) -> bool:
     return all(group.get("lr") == 0 for group in optimizer.param_groups)
 
 
 def _first_update_file() -> Path | None:
-    """Return None except in rank 0, which stands for all."""
+    """Return the file for the fingerprints of the initial weights. Only rank 0 of a job has one."""
     shm = os.environ.get("KEEPSTEP_SHM")
     return (
         NodeFiles(Path(shm)).first_update(0)
@@ -244,16 +269,15 @@ def _read_optimizer_step(optimizer: Optimizer) -> int | None:
     if hasattr(optimizer, "found_inf"):
         return None
     for group in optimizer.param_groups:
-        for holder in (
-            group,
-            *(optimizer.state.get(parameter, {}) for parameter in group["params"]),
-        ):
+        # Some optimizers count in the group, and others in each parameter's state.
+        parameter_states = (optimizer.state.get(parameter, {}) for parameter in group["params"])
+        for holder in (group, *parameter_states):
             if "step" in holder:
                 return int(holder["step"])
     return None
 
 
-def _claim_page() -> StatusPage | None:
+def _claim_status_page() -> StatusPage | None:
     """Return the rank's page for counted steps.
 
     None outside of a job, in a study, or while another process of the rank counts.
@@ -266,7 +290,7 @@ def _claim_page() -> StatusPage | None:
     files = NodeFiles(Path(shm))
     rank = int(os.environ["KEEPSTEP_RANK"])
     try:
-        # Until this process ends.
+        # We never close this descriptor, so the lock lasts until this process ends.
         fcntl.flock(os.open(files.status_page(rank), os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return None
@@ -288,28 +312,37 @@ class _StepPublisher:
         self.status_page = status_page
         self.pid = os.getpid()
         earlier = status_page.read().times
-        self._steps, self._seconds, self._between_s = (
-            (earlier.steps, earlier.seconds, earlier.between_steps) if earlier else (0, 0.0, 0.0)
-        )
-        self._recent: deque[float] = deque(maxlen=15)
-        self._last_at: float | None = None
+        # These totals continue those of an earlier program of this rank.
+        self._timed_steps = earlier.steps if earlier else 0
+        self._seconds = earlier.seconds if earlier else 0.0  # the duration of those steps
+        self._between_steps_s = earlier.between_steps if earlier else 0.0
+        self._recent_step_times_s: deque[float] = deque(maxlen=15)
+        self._last_step_time: float | None = None
 
     def finish_step(self, step: int) -> None:
+        """Add the time since the last step to the totals, and publish them with ``step``."""
         now = time.perf_counter()
-        if self._last_at is not None:
-            self._recent.append(seconds := now - self._last_at)
-            if seconds > PAUSE_S and seconds > PAUSE_FACTOR * (
-                usual := statistics.median_low(self._recent)
-            ):
-                self._between_s += seconds - usual
-            self._steps, self._seconds = (
-                self._steps + step - self.status_page.step,
-                self._seconds + seconds,
-            )
-        self._last_at = now
-        self.status_page.times(
-            step, (self._steps, self._seconds, math.nan, math.nan, 0.0, self._between_s, 0.0)
+        if self._last_step_time is not None:
+            elapsed_s = now - self._last_step_time
+            self._recent_step_times_s.append(elapsed_s)
+            if elapsed_s > PAUSE_S:
+                usual_s = statistics.median_low(self._recent_step_times_s)
+                if elapsed_s > PAUSE_FACTOR * usual_s:
+                    self._between_steps_s += elapsed_s - usual_s
+            self._timed_steps += step - self.status_page.step
+            self._seconds += elapsed_s
+        self._last_step_time = now
+        # The other fields are times that only ``run.step`` measures.
+        totals = (
+            self._timed_steps,
+            self._seconds,
+            math.nan,
+            math.nan,
+            0.0,
+            self._between_steps_s,
+            0.0,
         )
+        self.status_page.times(step, totals)
         self.status_page.finish_step(step, unix_time())
 
 
@@ -354,12 +387,16 @@ def _sample_weights(optimizer: Optimizer) -> dict[int, list[float]]:
             for parameter in group["params"]
             if parameter.requires_grad
         )
-        return {index: sample for index, sample in enumerate(map(_sample, parameters)) if sample}
+        return {
+            index: sample
+            for index, sample in enumerate(map(_sample_parameter, parameters))
+            if sample
+        }
     except Exception:  # subclasses of Tensor may support none of this
         return {}
 
 
-def _sample(parameter: torch.Tensor) -> list[float]:
+def _sample_parameter(parameter: torch.Tensor) -> list[float]:
     tensor = parameter.detach()
     values = (tensor.to_local() if hasattr(tensor, "to_local") else tensor).flatten()
     sample: list[float] = values[:: len(values) // SAMPLE_SIZE + 1].tolist()

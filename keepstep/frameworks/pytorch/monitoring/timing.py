@@ -18,6 +18,7 @@ from __future__ import annotations
 import contextlib
 import sys
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from time import perf_counter
 from typing import Any
@@ -38,7 +39,8 @@ FSDP_ON_DEVICE = ("wait_for_unshard", "post_backward", "finalize_backward")
 MAX_PENDING = 4096  # waits that the GPU has not reached yet
 
 
-def _after_backward(callback: Any) -> None:
+def _after_backward(callback: Callable[[], None]) -> None:
+    """Have autograd call ``callback`` at the end of the running backward pass."""
     torch.autograd.Variable._execution_engine.queue_callback(callback)
 
 
@@ -68,24 +70,30 @@ class DeviceTimer:
         self._is_capturing = getattr(
             torch.get_device_module(device), "is_current_stream_capturing", lambda: False
         )
-        self._begun: Any = None
-        self._pending: deque[tuple[Any, Any]] = deque(maxlen=MAX_PENDING)
+        self._begun: torch.Event | None = None
+        self._pending_waits: deque[tuple[torch.Event, torch.Event]] = deque(maxlen=MAX_PENDING)
 
     def start(self) -> None:
-        self._begun = self._record()
+        self._begun = self._record_event()
 
     def stop(self) -> None:
+        """End this wait, and add the times of all waits that the device has passed by now."""
         begun = self._begun
         self._begun = None
-        if begun is None or (ended := self._record()) is None:
+        if begun is None or (ended := self._record_event()) is None:
             return
-        self._pending.append((begun, ended))
+        self._pending_waits.append((begun, ended))
         with contextlib.suppress(RuntimeError):
-            while self._pending and self._pending[0][1].query():
-                begun, ended = self._pending.popleft()
-                STOPWATCH.add(COMMUNICATION, max(0.0, begun.elapsed_time(ended) / 1000))
+            while self._pending_waits:
+                begun, ended = self._pending_waits[0]
+                if not ended.query():
+                    break
+                self._pending_waits.popleft()
+                elapsed_ms = begun.elapsed_time(ended)
+                STOPWATCH.add(COMMUNICATION, max(0.0, elapsed_ms / 1000))
 
-    def _record(self) -> Any:
+    def _record_event(self) -> torch.Event | None:
+        """Record a timing event on the current stream. Return None if that is not possible now."""
         with contextlib.suppress(RuntimeError):  # the script's own next call reports a broken GPU
             if not self._is_capturing():  # events in a captured graph have no times
                 stream = torch.accelerator.current_stream()
@@ -94,7 +102,7 @@ class DeviceTimer:
 
 
 class TimingHooks:
-    """Owns the hooks."""
+    """Installs and removes the hooks that time a rank's waits for data and for other ranks."""
 
     def __init__(self, device: torch.device) -> None:
         self._timer = HostTimer() if device.type == "cpu" else DeviceTimer(device)
@@ -117,6 +125,7 @@ class TimingHooks:
         self._hooks.close()
 
     def _watch_loaders(self) -> None:
+        """Count the time in each DataLoader's ``__iter__`` and ``__next__`` as waiting for data."""
         module = torch.utils.data.dataloader
         timed = partial(STOPWATCH.timed, DATA_WAIT)
         DATA_TIMING.check(dataloader=module)
@@ -124,28 +133,33 @@ class TimingHooks:
         stateful = getattr(
             sys.modules.get("torchdata.stateful_dataloader"), "StatefulDataLoader", None
         )
-        for kind in filter(None, (module.DataLoader, stateful)):
-            # It starts the workers, by default in each epoch.
-            self._hooks.push(DATA_TIMING.decorate(kind, __iter__=timed))
+        for loader_class in filter(None, (module.DataLoader, stateful)):
+            # ``__iter__`` starts the workers, by default in each epoch.
+            self._hooks.push(DATA_TIMING.decorate(loader_class, __iter__=timed))
 
     def _watch_ddp(self, modules: list[DistributedDataParallel]) -> None:
+        """Time DDP's broadcast of buffers, and its wait for gradients after each backward pass."""
         DDP_TIMING.check(torch=torch)
         # A model with buffers, such as batch norm, also waits for other ranks before its forward
         # pass.
-        self._hooks.push(DDP_TIMING.decorate(DistributedDataParallel, _sync_buffers=self._timed))
+        self._hooks.push(
+            DDP_TIMING.decorate(DistributedDataParallel, _sync_buffers=self._wrap_with_timer)
+        )
         for ddp in modules:
             trainable = [
                 param for param in ddp.parameters() if param.requires_grad and param.is_leaf
             ]
             # One hook is enough, unless a pass may leave its parameter out.
-            for param in trainable[:1] + (
-                trainable[-1:] if ddp.find_unused_parameters or ddp.static_graph else []
-            ):
+            hooked_params = trainable[:1]
+            if ddp.find_unused_parameters or ddp.static_graph:
+                hooked_params += trainable[-1:]
+            for param in hooked_params:
                 self._hooks.enter_context(
                     param.register_post_accumulate_grad_hook(self._on_gradient)
                 )
 
     def _watch_fsdp(self, parts: dict[str, Any]) -> None:
+        """Time the waits of fully_shard, or else those of FullyShardedDataParallel."""
         if not is_sharded_over_all(parts) or torch.distributed.get_world_size() == 1:
             return
         modules = (
@@ -154,12 +168,14 @@ class TimingHooks:
             if isinstance(part, torch.nn.Module)
             for module in part.modules()
         )
-        group = next(fsdp_groups(modules), None)
-        if group:
-            FSDP_TIMING.check(FSDPParamGroup=group)
+        fully_shard_group = next(fsdp_groups(modules), None)
+        if fully_shard_group:
+            FSDP_TIMING.check(FSDPParamGroup=fully_shard_group)
             methods = FSDP_ON_HOST if self._is_on_host else FSDP_ON_DEVICE
             self._hooks.push(
-                FSDP_TIMING.decorate(type(group), **dict.fromkeys(methods, self._timed))
+                FSDP_TIMING.decorate(
+                    type(fully_shard_group), **dict.fromkeys(methods, self._wrap_with_timer)
+                )
             )
             return
         FSDP_TIMING.check(torch=torch)
@@ -176,15 +192,16 @@ class TimingHooks:
         return torch.compiler.disable(STOPWATCH.timed(COMMUNICATION, wait))
 
     def _time_stream_wait(self, wait: Any) -> Any:
-        timed = self._timed(wait)
+        """Wrap ``Stream.wait_stream``, and time it only if the stream that computes is waiting."""
+        timed = self._wrap_with_timer(wait)
 
-        def call(waiter: Any, stream: Any) -> Any:
+        def call(waiter: torch.cuda.Stream, stream: torch.cuda.Stream) -> Any:
             is_computing = waiter == torch.cuda.current_stream(waiter.device)
             return timed(waiter, stream) if is_computing else wait(waiter, stream)
 
         return torch.compiler.disable(call)
 
-    def _timed(self, function: Any) -> Any:
+    def _wrap_with_timer(self, function: Any) -> Any:
         def call(*args: Any, **options: Any) -> Any:
             self._timer.start()
             result = function(*args, **options)
@@ -194,9 +211,11 @@ class TimingHooks:
         return torch.compiler.disable(call)
 
     def _on_gradient(self, param: torch.Tensor) -> None:
+        """During a backward pass, queue the callback that starts the timer before DDP's wait."""
         if not torch.compiler.is_compiling():
             _after_backward(self._before_wait)
 
     def _before_wait(self) -> None:
+        """Start the timer, and queue its stop behind DDP's wait for the all-reduces."""
         _after_backward(self._timer.stop)  # DDP's callback is in the queue by now
         self._timer.start()

@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from typing import Any
 from weakref import WeakSet
 
+from torch import Tensor
 from torch.amp.grad_scaler import GradScaler, OptState
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.nn import Module
@@ -55,24 +56,27 @@ class AccumulationTracker:
 
     def __init__(self) -> None:
         self._step_started = False  # an optimizer started a step since the last run.step
-        self._stepping: dict[int, Optimizer] = {}  # since the last run.step
-        self._stepped: dict[int, Optimizer] = {}  # between the last two calls of run.step
-        self._skipped: set[int] = set()  # ids of optimizers that a scaler may have skipped
-        self._updates: Counter[int] = Counter()  # since the last run.step
+        # The optimizers by id: since the last run.step, and between its last two calls.
+        self._updated_in_current_step: dict[int, Optimizer] = {}
+        self._updated_in_last_step: dict[int, Optimizer] = {}
+        self._skipped_optimizer_ids: set[int] = set()  # a scaler may have skipped their update
+        self._update_counts: Counter[int] = Counter()  # since the last run.step
         self.most_updates = 0  # of one optimizer in the last step
-        self._scalers: list[Any] = []
+        self._scalers: list[GradScaler] = []
         # Each scaler's optimizer states after the last run.step.
-        self._scaled: list[dict[int, Any]] = []
-        self._hiding: list[str] = []  # engines, and optimizers and loaders from accelerate
-        self._sharded: WeakSet[Any] = WeakSet()  # modules of either FSDP
+        self._scaler_states: list[dict[int, Any]] = []
+        # These parts are DeepSpeed engines, and optimizers and loaders from accelerate.
+        self._names_that_may_hide_gradients: list[str] = []
+        self._fsdp_modules: WeakSet[Module] = WeakSet()  # modules of either FSDP
         self._has_flat_gradients = False
         self._is_recording = True
         register_optimizer_step_pre_hook(self._on_step_start)
         register_optimizer_step_post_hook(self._on_step)
 
     def begin(self, parts: dict[str, Any]) -> None:
+        """Find the gradient scalers among the parts, and the parts that may hide gradients."""
         self._is_recording = True
-        self._hiding = [
+        self._names_that_may_hide_gradients = [
             name
             for name, part in parts.items()
             if isinstance_by_name(part, ACCELERATED, *PREPARED) or is_engine(unwrap_compiled(part))
@@ -83,32 +87,32 @@ class AccumulationTracker:
             if isinstance(part, Module)
             for module in part.modules()
         )
-        self._sharded = WeakSet(
+        self._fsdp_modules = WeakSet(
             module
             for module in modules
             if isinstance(module, FSDPModule | FullyShardedDataParallel)
         )
         self._has_flat_gradients = any(
-            isinstance(module, FullyShardedDataParallel) for module in self._sharded
+            isinstance(module, FullyShardedDataParallel) for module in self._fsdp_modules
         )
-        found = (find_grad_scaler(part) or part for part in parts.values())
+        candidates = (find_grad_scaler(part) or part for part in parts.values())
         self._scalers = [
-            each for each in found if isinstance(each, GradScaler) and each.is_enabled()
+            each for each in candidates if isinstance(each, GradScaler) and each.is_enabled()
         ]
         for scaler in self._scalers:
             SKIPPED_UPDATES.check(GradScaler=scaler)
-        self._scaled = [scaler._per_optimizer_states for scaler in self._scalers]
+        self._scaler_states = [scaler._per_optimizer_states for scaler in self._scalers]
 
     def release_optimizers(self) -> None:
         """Drop all references to optimizers until the next ``begin``."""
         self._is_recording = False
-        self._stepped = {}
-        self._stepping = {}
+        self._updated_in_last_step = {}
+        self._updated_in_current_step = {}
 
     @property
     def stepped(self) -> list[Optimizer]:
         """Optimizers that trained in the last finished step."""
-        return list(self._stepped.values())
+        return list(self._updated_in_last_step.values())
 
     @property
     def changed_since_step(self) -> bool:
@@ -119,84 +123,104 @@ class AccumulationTracker:
 
     def _on_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
         if self._is_recording:
-            self._stepping[id(optimizer)] = optimizer
-            self._updates[id(optimizer)] += 1
+            self._updated_in_current_step[id(optimizer)] = optimizer
+            self._update_counts[id(optimizer)] += 1
 
     def step_finished(self) -> None:
+        """Note which optimizers have updated in this step, and which a scaler may have skipped."""
         self._step_started = False
-        self._stepped = self._stepping
-        self._stepping = {}
-        self.most_updates = max(self._updates.values(), default=0)
-        self._updates.clear()
-        self._skipped = set()
+        self._updated_in_last_step = self._updated_in_current_step
+        self._updated_in_current_step = {}
+        self.most_updates = max(self._update_counts.values(), default=0)
+        self._update_counts.clear()
+        self._skipped_optimizer_ids = set()
         for i, scaler in enumerate(self._scalers):
-            if scaler._per_optimizer_states is not self._scaled[i]:  # ``update`` creates a new dict
-                self._skipped |= {
-                    key
-                    for key, state in self._scaled[i].items()
+            if (
+                scaler._per_optimizer_states is not self._scaler_states[i]
+            ):  # ``update`` creates a new dict
+                self._skipped_optimizer_ids |= {
+                    optimizer_id
+                    for optimizer_id, state in self._scaler_states[i].items()
                     if state["stage"] is OptState.STEPPED
                 }
-                self._scaled[i] = scaler._per_optimizer_states
+                self._scaler_states[i] = scaler._per_optimizer_states
 
     def is_hidden(self, parts: dict[str, Any]) -> bool:
-        """Whether the last step has left a window open that ``state`` cannot save.
+        """Return whether the last step has left a window open that ``state`` cannot save.
 
         All ranks get the same answer.
         """
         if self._is_hidden_by_fsdp(parts):
             return True
-        hiding = (unwrap_compiled(parts[name]) for name in self._hiding)
-        return any(
-            has_open_window(part) if is_engine(part) else not part.gradient_state.sync_gradients
-            for part in hiding
-        )
+        for name in self._names_that_may_hide_gradients:
+            part = unwrap_compiled(parts[name])
+            if is_engine(part):
+                is_accumulating = has_open_window(part)
+            else:  # it is from accelerate
+                is_accumulating = not part.gradient_state.sync_gradients
+            if is_accumulating:
+                return True
+        return False
 
     def _is_hidden_by_fsdp(self, parts: dict[str, Any]) -> bool:
-        if not self._sharded:
+        """Return whether FSDP holds unused gradients somewhere else than in ``param.grad``."""
+        if not self._fsdp_modules:
             return False
-        if self._has_flat_gradients and not (self._stepped or self._skipped):
+        has_used_gradients = self._updated_in_last_step or self._skipped_optimizer_ids
+        if self._has_flat_gradients and not has_used_gradients:
             return True
-        waiting = {
-            id(p)
+        not_updated_ids = {
+            id(param)
             for part in parts.values()
             if isinstance(part, Optimizer)
-            for _, p in self._not_updated(part)
+            for _, param in self._iter_not_updated_parameters(part)
         }
-        return bool(waiting) and not waiting.isdisjoint(
-            map(id, find_unreduced_params(list(self._sharded)))
-        )
+        if not not_updated_ids:
+            return False
+        unreduced_params = find_unreduced_params(list(self._fsdp_modules))
+        return any(id(param) in not_updated_ids for param in unreduced_params)
 
     def state(self, parts: dict[str, Any]) -> dict[str, Any]:
-        """Return ``gradients`` by part and index, and ``unsynced`` DDP modules, or {} if no window
-        is open.
+        """Return the open accumulation window, or {} if there is none. Raises StateError.
 
-        Raises StateError.
+        "gradients" has the unused gradients by optimizer and parameter index. "unsynced" names the
+        DDP modules whose last pass ran under ``no_sync``.
         """
         if self._is_hidden_by_fsdp(parts):
             return {}
         unsynced = [name for name, ddp in find_ddp_modules(parts).items() if _is_unsynced(ddp)]
         gradients = {
-            name: found
+            name: unused_gradients
             for name, part in parts.items()
-            if isinstance(part, Optimizer) and (found := self._unused(part))
+            if isinstance(part, Optimizer)
+            and (unused_gradients := self._capture_unused_gradients(part))
         }
         return {"gradients": gradients, "unsynced": unsynced} if gradients or unsynced else {}
 
-    def _unused(self, optimizer: Optimizer) -> dict[int, Any]:
+    def _capture_unused_gradients(self, optimizer: Optimizer) -> dict[int, Any]:
         return {
-            i: tensor_to_node(p.grad) for i, p in self._not_updated(optimizer) if p.grad is not None
+            index: tensor_to_node(param.grad)
+            for index, param in self._iter_not_updated_parameters(optimizer)
+            if param.grad is not None
         }
 
-    def _not_updated(self, optimizer: Optimizer) -> Iterator[tuple[int, Any]]:
-        if (
-            id(optimizer) in self._stepped
-            or id(optimizer.optimizer if isinstance_by_name(optimizer, ACCELERATED) else optimizer)
-            in self._skipped
-        ):
+    def _iter_not_updated_parameters(self, optimizer: Optimizer) -> Iterator[tuple[int, Tensor]]:
+        """Yield (index, parameter) for those whose gradients the last step has not used up."""
+        if id(optimizer) in self._updated_in_last_step:
             return
-        # An optimizer may wrap another one.
-        used = {id(p) for stepped in self._stepped.values() for p in list_parameters(stepped)}
-        yield from ((i, p) for i, p in enumerate(list_parameters(optimizer)) if id(p) not in used)
+        wrapper: Any = optimizer
+        inner = wrapper.optimizer if isinstance_by_name(optimizer, ACCELERATED) else optimizer
+        if id(inner) in self._skipped_optimizer_ids:
+            return
+        # Another optimizer may have updated the same parameters, such as one that this one wraps.
+        updated_ids = {
+            id(param)
+            for other in self._updated_in_last_step.values()
+            for param in list_parameters(other)
+        }
+        for index, param in enumerate(list_parameters(optimizer)):
+            if id(param) not in updated_ids:
+                yield index, param
 
 
 def ranks_may_drift(parts: dict[str, Any]) -> bool:
@@ -214,23 +238,25 @@ def restore_window(parts: dict[str, Any], saved: dict[str, Any]) -> None:
     for name, ddp in find_ddp_modules(parts).items():
         ddp.require_forward_param_sync = name not in saved["unsynced"]
     for name, gradients in saved["gradients"].items():
-        places = list_parameters(parts[name])
-        for place, gradient in gradients.items():
+        params = list_parameters(parts[name])
+        for index, gradient in gradients.items():
             fitted = (
-                fit_layout(f"gradient {place}", gradient, places[place])
-                if place < len(places)
+                fit_layout(f"gradient {index}", gradient, params[index])
+                if index < len(params)
                 else None
             )
-            if fitted is None or fitted.shape != places[place].shape:
+            if fitted is None or fitted.shape != params[index].shape:
                 raise StateError(
                     f"the saved gradients do not fit into {name}: "
-                    f"parameter {place} is missing or has another shape"
+                    f"parameter {index} is missing or has another shape"
                 )
-            param = places[place]
-            # A CUDA graph or DDP's bucket may refer to the one that exists.
+            param = params[index]
+            # Keep an existing gradient tensor, because a CUDA graph or DDP's bucket may refer to
+            # it.
             if not write_in_place(param.grad, fitted):
                 param.grad = match_strides(param, fitted).to(param.device)
 
 
 def _is_unsynced(ddp: DistributedDataParallel) -> bool:
+    """Return whether the module's last forward pass ran under ``no_sync``."""
     return not ddp.require_forward_param_sync

@@ -10,6 +10,7 @@ b + a.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -27,13 +28,13 @@ class BucketOrder:
     def __init__(self, ddp: DistributedDataParallel) -> None:
         self.ddp = ddp
         self.known: torch.Tensor | None = None
-        self._recorded: dict[int, None] = {}
+        self._recorded: dict[int, None] = {}  # an ordered set of the indices seen so far
         self._handles = [
-            param.register_post_accumulate_grad_hook(self._recorder(i))
+            param.register_post_accumulate_grad_hook(self._make_recording_hook(i))
             for i, param in enumerate(_trainable_parameters(ddp))
         ]
 
-    def _recorder(self, index: int) -> Any:
+    def _make_recording_hook(self, index: int) -> Callable[[torch.Tensor], None]:
         def record(param: torch.Tensor) -> None:
             if self.ddp.require_forward_param_sync:  # like DDP, ignore passes under no_sync
                 self._recorded[index] = None
@@ -75,13 +76,13 @@ def track_bucket_orders(
     """Return the order of each DDP part that needs one, and reuse those in ``earlier`` whose module
     is unchanged.
     """
-    found = {}
+    orders = {}
     for name, ddp in find_ddp_modules(parts).items():
         if _needs_order(ddp):
-            found[name] = (
+            orders[name] = (
                 earlier[name] if name in earlier and earlier[name].ddp is ddp else BucketOrder(ddp)
             )
-    return found
+    return orders
 
 
 def _needs_order(ddp: DistributedDataParallel) -> bool:

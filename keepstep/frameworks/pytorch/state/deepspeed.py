@@ -27,13 +27,16 @@ from keepstep.state.in_place import write_in_place
 from keepstep.state.shards import ENGINE
 from keepstep.state.tree import StateError
 
-WRAPPER = "deepspeed.runtime.base_optimizer.DeepSpeedOptimizer"
+OPTIMIZER_WRAPPER = "deepspeed.runtime.base_optimizer.DeepSpeedOptimizer"
 COUNTERS = ("global_steps", "global_samples", "micro_steps", "skipped_steps")
-# A fixed scale has only some.
-SCALE = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
+# A fixed loss scale has only some of these.
+LOSS_SCALE_FIELDS = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
 # By wrapper: where it lists the parameters in the order of its master weights.
-ORDERS = {"DeepSpeedZeroOptimizer": "round_robin_bit16_groups", "BF16_Optimizer": "bf16_groups"}
-# Updates after which we look for weights that were changed by hand.
+PARAMETER_GROUP_ATTRIBUTES = {
+    "DeepSpeedZeroOptimizer": "round_robin_bit16_groups",
+    "BF16_Optimizer": "bf16_groups",
+}
+# We look for weights that were changed by hand after the first few updates, and then now and then.
 CHECK_FIRST = 3
 CHECK_EVERY = 100
 CHANGED_COPY = (
@@ -43,7 +46,7 @@ CHANGED_COPY = (
 )
 
 
-def _counts_window(engine: Any) -> bool:
+def _manages_accumulation(engine: Any) -> bool:
     """Whether the engine decides which ``step`` updates.
 
     Newer versions can leave that to the script.
@@ -57,7 +60,7 @@ def has_open_window(engine: Any) -> bool:
     """Whether the engine holds gradients that no update has used yet."""
     if engine._is_gradient_accumulation_boundary is not None:  # accelerate sets it for each batch
         return not engine._is_gradient_accumulation_boundary
-    if not _counts_window(engine):
+    if not _manages_accumulation(engine):
         return bool(engine._unmanaged_backward_count)
     return bool(engine.micro_steps % engine.gradient_accumulation_steps())
 
@@ -86,11 +89,13 @@ def is_saved_by(engines: Mapping[str, DeepSpeedState], part: Any) -> bool:
     inner = part.optimizer if isinstance_by_name(part, ACCELERATED) else part
     if any(inner is each for engine in engines.values() for each in engine.optimizers):
         return True
-    # Else it may be an earlier stage's model.
+    # Check a module only if no engine was passed. Otherwise it may be an earlier stage's model.
     params = part.parameters() if isinstance(part, torch.nn.Module) and not engines else ()
-    if isinstance_by_name(inner, WRAPPER) or any(
+    # DeepSpeed leaves one of these attributes on the parameters that it trains.
+    has_deepspeed_params = any(
         "get_full_hp_param" in vars(param) or vars(param).get("_z3_optimizer") for param in params
-    ):
+    )
+    if isinstance_by_name(inner, OPTIMIZER_WRAPPER) or has_deepspeed_params:
         raise StateError(
             "DeepSpeed trains it, and keeps the real weights in its engine. "
             "Pass that engine: run.restore(model=engine)"
@@ -107,55 +112,62 @@ class ForwardPassWatch:
     def __init__(self, engine: Any) -> None:
         self.warning: str | None = None
         self.micro_step: int | None = None  # of the newest pass
-        self._update = None
+        self._last_seen_update = None
         self._updates_seen = 0
-        # Gathering rounds the weights.
-        is_lossy = (
-            getattr(engine, "torch_autocast_enabled", bool)() or engine.zero_quantized_weights()
+        # With these options, gathering rounds the weights, so they would differ from their shards.
+        uses_autocast = (
+            hasattr(engine, "torch_autocast_enabled") and engine.torch_autocast_enabled()
         )
-        self._compares = engine.zero_optimization_partition_weights() and not is_lossy
+        is_lossy = uses_autocast or engine.zero_quantized_weights()
+        self._compares_weights = engine.zero_optimization_partition_weights() and not is_lossy
         engine.keepstep_passes = self
-        engine.register_forward_pre_hook(torch.compiler.disable(self._before))
+        engine.register_forward_pre_hook(torch.compiler.disable(self._before_forward))
 
-    def _before(self, engine: Any, _: Any) -> None:
+    def _before_forward(self, engine: Any, _: Any) -> None:
+        """Note a training pass. In the first one after some updates, look for changed weights."""
         if not torch.is_grad_enabled():
             return
         self.micro_step = engine.micro_steps
-        if self._compares and not self.warning and self._update != engine.global_steps:
-            is_due = self._updates_seen <= CHECK_FIRST or engine.global_steps % CHECK_EVERY == 0
-            self._update, self._updates_seen = engine.global_steps, self._updates_seen + 1
-            if is_due and (name := find_changed_copy(engine.module)):
-                self.warning = CHANGED_COPY.format(name)
+        if (
+            not self._compares_weights
+            or self.warning
+            or self._last_seen_update == engine.global_steps
+        ):
+            return
+        is_due = self._updates_seen <= CHECK_FIRST or engine.global_steps % CHECK_EVERY == 0
+        self._last_seen_update = engine.global_steps
+        self._updates_seen += 1
+        if is_due and (name := find_changed_copy(engine.module)):
+            self.warning = CHANGED_COPY.format(name)
 
 
 class DeepSpeedState:
     """Saves and restores what a DeepSpeed engine holds besides its module.
 
-    ``optimizers`` has all objects that a script may know as the engine's optimizer.
-
-    Raises StateError.
+    ``optimizers`` has all objects that a script may know as the engine's optimizer. The constructor
+    raises StateError for an engine that we cannot save.
     """
 
     def __init__(self, engine: Any) -> None:
         self._engine = engine
         self.module = engine.module
-        # None: fp32 without ZeRO.
+        # DeepSpeed's optimizer around the script's. There is none with fp32 and without ZeRO.
         self._wrapper: Any = (
             None if engine.optimizer is engine.basic_optimizer else engine.optimizer
         )
         if self._wrapper is not None:
-            _check(self._wrapper)
+            _check_wrapper(self._wrapper)
+        # These do the actual updates. The second one serves a partial offload.
         bases = (
             getattr(self._wrapper, "optimizer", engine.optimizer),
             getattr(self._wrapper, "backup_optimizer", None),
         )
-        # The second one serves a partial offload.
-        self._bases = [base for base in bases if base is not None]
-        self.optimizers = [engine.optimizer, engine.basic_optimizer, *self._bases]
-        self._layout = self._describe()
-        if isinstance_by_name(self._bases[0], "deepspeed.ops.adam.DeepSpeedCPUAdam"):
-            ENGINE_STATE.check(DeepSpeedCPUAdam=self._bases[0])
-            self._bases[0].register_step_pre_hook(_forget_powers)
+        self._base_optimizers = [base for base in bases if base is not None]
+        self.optimizers = [engine.optimizer, engine.basic_optimizer, *self._base_optimizers]
+        self._layout = self._describe_layout()
+        if isinstance_by_name(self._base_optimizers[0], "deepspeed.ops.adam.DeepSpeedCPUAdam"):
+            ENGINE_STATE.check(DeepSpeedCPUAdam=self._base_optimizers[0])
+            self._base_optimizers[0].register_step_pre_hook(_reset_beta_powers)
         self.passes: ForwardPassWatch = vars(engine).get("keepstep_passes") or ForwardPassWatch(
             engine
         )
@@ -167,12 +179,11 @@ class DeepSpeedState:
         """
         return bool(self.passes.micro_step == self._engine.micro_steps)
 
-    def _describe(self) -> dict[str, Any]:
+    def _describe_layout(self) -> dict[str, Any]:
         """Return what must stay the same for the flat partitions to keep their meaning."""
         names = {id(param): name for name, param in self.module.named_parameters()}
-        groups = getattr(
-            self._wrapper, ORDERS.get(type(self._wrapper).__name__, "fp16_groups"), None
-        ) or [self.list_updated()]
+        attribute = PARAMETER_GROUP_ATTRIBUTES.get(type(self._wrapper).__name__, "fp16_groups")
+        groups = getattr(self._wrapper, attribute, None) or [self.list_updated()]
         order = (
             [[names.get(id(param)) for param in group] for group in groups],
             getattr(self._wrapper, "round_robin_bit16_offsets", None),
@@ -186,29 +197,35 @@ class DeepSpeedState:
     def list_updated(self) -> list[torch.Tensor]:
         """Return the tensors that the optimizer updates.
 
-        In stage 3, its groups are empty between updates.
+        In ZeRO 3 we take them from the wrapper, because the optimizer's groups are empty between
+        updates.
         """
         return getattr(self._wrapper, "fp32_partitioned_groups_flat", None) or list_parameters(
-            self._bases[0]
+            self._base_optimizers[0]
         )
 
-    def _tensors(self) -> dict[str, Any]:
+    def _get_masters_and_moments(self) -> dict[str, Any]:
+        """Return the live master weights, and each base optimizer's state for each of them."""
         updated = self.list_updated()
-        moments = [[dict(base.state.get(each, {})) for each in updated] for base in self._bases]
+        moments = [
+            [dict(base.state.get(each, {})) for each in updated] for base in self._base_optimizers
+        ]
         return {"masters": [] if self._wrapper is None else list(updated), "moments": moments}
 
     def steady(self) -> list[torch.Tensor]:
-        """Return the master weights and the moments."""
-        found = self._tensors()
-        moments = (
-            value for entries in found["moments"] for entry in entries for value in entry.values()
-        )
-        return [*found["masters"], *filter(torch.is_tensor, moments)]
+        """Return the master weights and the moments, which only an update changes."""
+        live = self._get_masters_and_moments()
+        tensors = list(live["masters"])
+        for parameter_states in live["moments"]:
+            for state in parameter_states:
+                tensors.extend(filter(torch.is_tensor, state.values()))
+        return tensors
 
-    def _scale(self) -> dict[str, Any]:
+    def _get_loss_scaler_fields(self) -> dict[str, Any]:
+        """Return the loss scaler's own ``__dict__``, so that a change to the result changes it."""
         return {} if self._wrapper is None else vars(_find_loss_scaler(self._wrapper))
 
-    def _helpers(self) -> dict[str, Any]:
+    def _get_scheduler_and_scaler(self) -> dict[str, Any]:
         scaler = getattr(self._engine, "torch_autocast_z0_gradscaler", None) or getattr(
             self._wrapper, "torch_autocast_gradscaler", None
         )
@@ -225,68 +242,75 @@ class DeepSpeedState:
                 "run.step: engine.offload_states has moved the state away. "
                 "Call run.step before it, or after reload_states"
             )
-        rest = {
+        settings_and_counters = {
             "layout": self._layout,
             "groups": [
                 [
                     {key: group[key] for key in group if key != "params"}
                     for group in base.param_groups
                 ]
-                for base in self._bases
+                for base in self._base_optimizers
             ],
-            "scale": {name: value for name, value in self._scale().items() if name in SCALE},
+            "scale": {
+                name: value
+                for name, value in self._get_loss_scaler_fields().items()
+                if name in LOSS_SCALE_FIELDS
+            },
             "counters": {name: getattr(self._engine, name) for name in COUNTERS},
         }
-        return {
-            ENGINE: self._tensors()
-            | rest
-            | {name: helper.state_dict() for name, helper in self._helpers().items()}
-        }
+        state = self._get_masters_and_moments() | settings_and_counters
+        for name, helper in self._get_scheduler_and_scaler().items():
+            state[name] = helper.state_dict()
+        return {ENGINE: state}
 
     def load(
         self, saved: dict[str, Any] | None, places: DevicePlacement, device: torch.device
     ) -> None:
-        """Restore the entry ``ENGINE``. Raises StateError, KeyError."""
+        """Load the entry ``ENGINE`` that ``state`` has returned. Raises StateError, KeyError."""
         if saved is None:
             raise StateError(
                 "it was saved without a DeepSpeed engine. "
                 "Export its weights, and load them before deepspeed.initialize"
             )
-        for name, now in self._layout.items():
-            if saved["layout"][name] != now:
+        for name, current in self._layout.items():
+            if saved["layout"][name] != current:
                 raise StateError(
-                    f"the {name} was {saved['layout'][name]}, but is now {now}. "
+                    f"the {name} was {saved['layout'][name]}, but is now {current}. "
                     "DeepSpeed's partitions need the same one"
                 )
-        live = self._tensors()
+        live = self._get_masters_and_moments()
         state = restore_placement({ENGINE: saved}, places, device, {ENGINE: live})[ENGINE]
-        if not all(
-            write_in_place(*pair) for pair in zip(live["masters"], state["masters"], strict=True)
-        ):
-            raise StateError(
-                "DeepSpeed's master weights had another size or type. "
-                "Keep the model and the precision"
-            )
-        for base, entries, groups in zip(
-            self._bases, state["moments"], state["groups"], strict=True
-        ):
-            for param, entry in zip(self.list_updated(), entries, strict=True):
-                base.state[param] = {
-                    key: _move_to_parameter(param, value) for key, value in entry.items()
-                }
-            for group, values in zip(base.param_groups, groups, strict=True):
-                group.update(values)
-        self._scale().update(
-            {name: value for name, value in state["scale"].items() if name in SCALE}
+        for master, saved_master in zip(live["masters"], state["masters"], strict=True):
+            if not write_in_place(master, saved_master):
+                raise StateError(
+                    "DeepSpeed's master weights had another size or type. "
+                    "Keep the model and the precision"
+                )
+        self._load_base_optimizers(state)
+        self._get_loss_scaler_fields().update(
+            {name: value for name, value in state["scale"].items() if name in LOSS_SCALE_FIELDS}
         )
         vars(self._engine).update(
             {name: value for name, value in state["counters"].items() if name in COUNTERS}
         )
-        for name, helper in self._helpers().items():
+        for name, helper in self._get_scheduler_and_scaler().items():
             helper.load_state_dict(state[name])
 
+    def _load_base_optimizers(self, state: dict[str, Any]) -> None:
+        """Give each base optimizer its saved moments and the settings of its groups."""
+        for optimizer, parameter_states, saved_groups in zip(
+            self._base_optimizers, state["moments"], state["groups"], strict=True
+        ):
+            for param, parameter_state in zip(self.list_updated(), parameter_states, strict=True):
+                optimizer.state[param] = {
+                    key: _move_to_parameter(param, value) for key, value in parameter_state.items()
+                }
+            for group, saved_group in zip(optimizer.param_groups, saved_groups, strict=True):
+                group.update(saved_group)
 
-def _check(wrapper: Any) -> None:
+
+def _check_wrapper(wrapper: Any) -> None:
+    """Raise unless we can save this DeepSpeed optimizer, in this version and configuration."""
     kind = type(wrapper).__name__
     if kind not in ENGINE_STATE.needs:
         raise StateError(
@@ -294,7 +318,7 @@ def _check(wrapper: Any) -> None:
             "Use plain ZeRO, with or without offload_optimizer"
         )
     ENGINE_STATE.check(**{kind: wrapper})
-    if kind != "BF16_Optimizer":
+    if kind != "BF16_Optimizer":  # that one scales no loss
         ENGINE_STATE.check(LossScaler=_find_loss_scaler(wrapper))
     if getattr(wrapper, "swap_optimizer", False) or getattr(
         wrapper, "params_in_nvme_and_cpu", False
@@ -305,7 +329,7 @@ def _check(wrapper: Any) -> None:
 
 
 def _find_loss_scaler(wrapper: Any) -> Any:
-    """Return the object that has the fields ``SCALE``.
+    """Return the object that has the fields ``LOSS_SCALE_FIELDS``.
 
     In older versions, an fp16 optimizer without ZeRO has them itself.
     """
@@ -321,11 +345,11 @@ def _move_to_parameter(param: torch.Tensor, value: Any) -> Any:
     )
 
 
-def _forget_powers(optimizer: Any, *_: Any) -> None:
+def _reset_beta_powers(optimizer: Any, *_: Any) -> None:
     """Make DeepSpeedCPUAdam compute beta ** step, as it does after a restart.
 
     Otherwise its C++ code keeps a product, which rounds.
     """
     dummies = torch.zeros(4, 1, dtype=torch.float32, device="cpu")
-    # Other betas reset the product.
+    # An update of dummies with other betas (here 0.0) resets the product.
     optimizer.ds_opt_adam.adam_update(optimizer.opt_id, 1, 0.0, 0.0, 0.0, 1.0, 0.0, False, *dummies)

@@ -24,9 +24,9 @@ from keepstep.state.saved_arrays import ReadBatch, load_tree
 from keepstep.state.shards import FLAT, is_flat_node, make_sharded_node
 from keepstep.state.tree import StateError
 
-EXTRA = "_extra_state"
+EXTRA_STATE_KEY = "_extra_state"
 ZERO_PARAMETERS = "deepspeed.runtime.zero.parameter_offload.ZeROOrderedDict"
-OF_ZERO = frozenset(
+ZERO_MODULE_ATTRIBUTES = frozenset(
     {
         "_original_parameters",
         "_external_params",
@@ -47,38 +47,46 @@ class FlatShard(NamedTuple):
     local: torch.Tensor
 
     def node(self) -> dict[str, Any]:
-        offset, placement = (
-            (None, "flat, in another layout") if self.start is None else ([self.start], "flat")
-        )
+        """Return this shard as a node of a state tree."""
+        if self.start is None:
+            offset, placement = None, "flat, in another layout"
+        else:
+            offset, placement = [self.start], "flat"
         return {
             FLAT: list(self.shape),
             "data": make_sharded_node([math.prod(self.shape)], [placement], offset, self.local),
         }
 
 
-def is_flattened(param: Any) -> bool:
+def is_flattened(param: torch.Tensor) -> bool:
     """Whether a library points this parameter at other memory in each forward pass."""
     return "ds_tensor" in vars(param) or "_fsdp_flattened" in vars(param)
 
 
 class FlatModule:
-    """A module with flattened parameters. Raises StateError."""
+    """Saves and restores this rank's shards of a module with flattened parameters.
+
+    The constructor raises StateError for a module that we cannot save.
+    """
 
     def __init__(self, module: torch.nn.Module) -> None:
         self._module = module
-        self._wrappers = [
+        self._fsdp_wrappers: list[Any] = [
             each
             for each in module.modules()
             if isinstance(each, FullyShardedDataParallel) and _has_shard(each)
         ]
-        self._partitioned = [param for param in module.parameters() if hasattr(param, "ds_tensor")]
-        for param in self._partitioned:
+        self._zero_params: list[Any] = [
+            param for param in module.parameters() if hasattr(param, "ds_tensor")
+        ]
+        for param in self._zero_params:
             PARTITIONS.check(Parameter=param)
             if param.ds_tensor.dtype != param.dtype or param.ds_tensor.final_location == "nvme":
                 raise StateError(
                     "DeepSpeed keeps its weights quantized or on NVMe, "
                     "which KeepStep cannot save. Turn that option off"
                 )
+        # A flattened parameter for which we have found no shard belongs to a wrapper further out.
         if any(
             isinstance(value, torch.Tensor) and is_flattened(value)
             for value in self.contents().values()
@@ -86,20 +94,12 @@ class FlatModule:
             raise StateError("it is inside a FullyShardedDataParallel. Pass that wrapper instead")
 
     def contents(self) -> dict[str, Any]:
-        """Return the shards, the other parameters and the buffers, under the names of an unwrapped
-        module's ``state_dict``.
+        """Return the shards, the other parameters and the buffers.
+
+        The keys are those of the ``state_dict`` that the module would have without its wrappers.
         """
-        shards: dict[int, dict[str, Any]] = {}
-        for wrapper in self._wrappers:
-            flat_keys = (
-                key
-                for key, param in wrapper.module._parameters.items()
-                if param is wrapper._handle.flat_param
-            )
-            shards.setdefault(id(wrapper.module), {}).update(dict.fromkeys(flat_keys))
-            for owner, key, shard in _fsdp_shards(wrapper):
-                shards.setdefault(id(owner), {})[key] = shard
-        found: dict[str, Any] = {}
+        fsdp_shards = self._index_fsdp_shards()
+        contents: dict[str, Any] = {}
         for prefix, module in _iter_named_modules(self._module):
             params = {
                 key: _zero_shard(param) if hasattr(param, "ds_tensor") else param
@@ -110,19 +110,36 @@ class FlatModule:
                 for key, buffer in module._buffers.items()
                 if key not in module._non_persistent_buffers_set
             }
-            own = params | shards.get(id(module), {}) | buffers
-            # Each forward pass may reorder them.
-            found |= {prefix + key: own[key] for key in sorted(own) if own[key] is not None}
-            if type(module).get_extra_state is not torch.nn.Module.get_extra_state:
-                found[prefix + EXTRA] = module.get_extra_state()
-        return found
+            entries = params | fsdp_shards.get(id(module), {}) | buffers
+            for key in sorted(entries):  # each forward pass may reorder them
+                if entries[key] is not None:
+                    contents[prefix + key] = entries[key]
+            has_extra_state = type(module).get_extra_state is not torch.nn.Module.get_extra_state
+            if has_extra_state:
+                contents[prefix + EXTRA_STATE_KEY] = module.get_extra_state()
+        return contents
+
+    def _index_fsdp_shards(self) -> dict[int, dict[str, Any]]:
+        """Return FSDP's shards by the id of their module and their name there.
+
+        The flat parameter itself is listed as None, so that ``contents`` leaves it out.
+        """
+        shards: dict[int, dict[str, Any]] = {}
+        for wrapper in self._fsdp_wrappers:
+            wrapped_entries = shards.setdefault(id(wrapper.module), {})
+            for key, param in wrapper.module._parameters.items():
+                if param is wrapper._handle.flat_param:
+                    wrapped_entries[key] = None
+            for owner, key, shard in _fsdp_shards(wrapper):
+                shards.setdefault(id(owner), {})[key] = shard
+        return shards
 
     def shards(self) -> list[torch.Tensor]:
         """Return the tensors at whose addresses the shards begin."""
-        of_fsdp = [
-            shard.local for wrapper in self._wrappers for _, _, shard in _fsdp_shards(wrapper)
+        fsdp_tensors = [
+            shard.local for wrapper in self._fsdp_wrappers for _, _, shard in _fsdp_shards(wrapper)
         ]
-        return of_fsdp + [param.ds_tensor for param in self._partitioned]
+        return fsdp_tensors + [param.ds_tensor for param in self._zero_params]
 
     def state(self) -> dict[str, Any]:
         return {
@@ -135,15 +152,17 @@ class FlatModule:
         self.drop_gathered()
         live = self.contents()
         modules = dict(_iter_named_modules(self._module))
-        different = live.keys() ^ state.keys()
-        if different:
-            raise StateError(f"only one of them has {min(different)}")
+        unmatched_keys = live.keys() ^ state.keys()
+        if unmatched_keys:
+            raise StateError(f"only one of them has {min(unmatched_keys)}")
         with ReadBatch() as reads:
             for key, target in live.items():
                 if type(target) is FlatShard or is_flat_node(state[key]):
-                    reads.add(_matching_piece(key, state[key], target), target.local)
-                elif key.endswith(EXTRA):
-                    modules[key.removesuffix(EXTRA)].set_extra_state(load_tree(state[key]))
+                    reads.add(_get_matching_piece(key, state[key], target), target.local)
+                elif key.endswith(EXTRA_STATE_KEY):
+                    modules[key.removesuffix(EXTRA_STATE_KEY)].set_extra_state(
+                        load_tree(state[key])
+                    )
                 else:
                     _load_whole(key, fit_layout(key, state[key], target), target)
 
@@ -152,11 +171,11 @@ class FlatModule:
 
         The next one would use them instead of the restored shards.
         """
-        for handle in (wrapper._handle for wrapper in self._wrappers):
+        for handle in (wrapper._handle for wrapper in self._fsdp_wrappers):
             if handle.uses_sharded_strategy and hasattr(handle.flat_param, "_local_shard"):
-                handle.reshard(True)
+                handle.reshard(True)  # frees the unsharded flat parameter
                 handle.post_reshard()
-        for param in self._partitioned:
+        for param in self._zero_params:
             param.partition()
             param.ds_secondary_tensor = None  # the copy of zero_hpz_partition_size
 
@@ -164,43 +183,44 @@ class FlatModule:
 def iter_user_modules(
     name: str, root: torch.nn.Module
 ) -> Iterator[tuple[str, torch.nn.Module, frozenset[str]]]:
-    """Yield the named modules except for FSDP's wrappers, each with the plain attributes that FSDP
-    or DeepSpeed manages in it.
+    """Yield (name, module, managed attributes) for each module except for FSDP's wrappers.
+
+    The managed attributes are the plain ones that FSDP or DeepSpeed keeps in the module.
     """
     for key, module in root.named_modules(prefix=name):
-        if not isinstance(module, FullyShardedDataParallel):
-            fields = vars(module)
-            # FSDP may turn a parameter into a plain attribute, which is a view of memory that it
-            # frees after each pass.
-            views = {
-                field
-                for field, value in fields.items()
-                if isinstance(value, torch.Tensor) and _is_flat_view(value)
-            }
-            # Older versions set no ds_id.
-            is_of_zero = "ds_id" in fields or isinstance_by_name(
-                module._parameters, ZERO_PARAMETERS
-            )
-            of_zero = (
-                OF_ZERO.union(field for field in fields if field.startswith("ds_"))
-                if is_of_zero
-                else frozenset()
-            )
-            yield key, module, of_zero | views
+        if isinstance(module, FullyShardedDataParallel):
+            continue
+        fields = vars(module)
+        # FSDP may turn a parameter into a plain attribute, which is a view of memory that it frees
+        # after each pass.
+        managed = {
+            field
+            for field, value in fields.items()
+            if isinstance(value, torch.Tensor) and _is_flat_view(value)
+        }
+        # Older versions of DeepSpeed set no ds_id.
+        uses_zero = "ds_id" in fields or isinstance_by_name(module._parameters, ZERO_PARAMETERS)
+        if uses_zero:
+            managed.update(ZERO_MODULE_ATTRIBUTES)
+            managed.update(field for field in fields if field.startswith("ds_"))
+        yield key, module, frozenset(managed)
 
 
 def _is_flat_view(tensor: torch.Tensor) -> bool:
     return tensor._base is not None and is_flattened(tensor._base)
 
 
-def _has_shard(wrapper: Any) -> bool:
+def _has_shard(wrapper: FullyShardedDataParallel) -> bool:
+    """Return whether this wrapper manages parameters itself. Raises PatchMismatch."""
     FSDP.check(FullyShardedDataParallel=wrapper)
     if wrapper._handle:
         FSDP.check(FlatParamHandle=wrapper._handle, FlatParameter=wrapper._handle.flat_param)
     return bool(wrapper._handle)
 
 
-def _iter_named_modules(module: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
+def _iter_named_modules(
+    module: torch.nn.Module, prefix: str = ""
+) -> Iterator[tuple[str, torch.nn.Module]]:
     """Yield the modules with their prefixes in a ``state_dict``, which leaves out wrappers."""
     yield prefix, module
     for name, child in module._modules.items():
@@ -211,28 +231,35 @@ def _iter_named_modules(module: Any, prefix: str = "") -> Iterator[tuple[str, An
             yield from _iter_named_modules(child, prefix if is_wrapped else f"{prefix}{name}.")
 
 
-def _fsdp_shards(wrapper: Any) -> Iterator[tuple[Any, str, FlatShard]]:
+def _fsdp_shards(wrapper: Any) -> Iterator[tuple[torch.nn.Module, str, FlatShard]]:
     """Yield each parameter of one wrapper as (its module, its name there, its shard)."""
     flat = wrapper._handle.flat_param
     local = getattr(flat, "_local_shard", flat).detach()  # the first forward pass sets it
-    group = vars(wrapper).get("_inter_node_pg")
-    replicas = group.size() if group else 1
+    replica_group = vars(wrapper).get("_inter_node_pg")  # with hybrid sharding
+    replicas = replica_group.size() if replica_group else 1
     spans_job = wrapper.world_size * replicas == dist.get_world_size()
-    found = {}
-    for info, shape, is_contiguous, place in zip(
+    shard_by_param = {}
+    for info, shape, is_contiguous, shard_info in zip(
         flat._param_infos, flat._shapes, flat._contiguities, flat._shard_param_infos, strict=True
     ):
-        start = (place.intra_param_start_idx or 0) if spans_job and is_contiguous else None
+        start = (shard_info.intra_param_start_idx or 0) if spans_job and is_contiguous else None
         shard = FlatShard(
-            shape, start, local.narrow(0, place.offset_in_shard or 0, place.numel_in_shard or 0)
+            shape,
+            start,
+            local.narrow(0, shard_info.offset_in_shard or 0, shard_info.numel_in_shard or 0),
         )
-        found[id(info.module), info.param_name] = shard
+        shard_by_param[id(info.module), info.param_name] = shard
         yield info.module, info.param_name, shard
     for tied in flat._shared_param_infos:
-        yield tied.module, tied.param_name, found[id(tied.prim_module), tied.prim_param_name]
+        yield (
+            tied.module,
+            tied.param_name,
+            shard_by_param[id(tied.prim_module), tied.prim_param_name],
+        )
 
 
 def _zero_shard(param: Any) -> FlatShard:
+    """Return this rank's shard of a ZeRO 3 parameter, without its padding."""
     padded = param.ds_tensor
     group = param.ds_process_group
     start = min(dist.get_rank(group) * padded.numel(), param.ds_numel)
@@ -247,7 +274,7 @@ def find_changed_copy(module: Any) -> str | None:
     """
     for name, param in module.named_parameters():
         if getattr(param, "ds_persist", False) and param.ds_status.name == "AVAILABLE":
-            _, start, local = _zero_shard(param)
+            _, start, local = _zero_shard(param)  # ``start`` is None if we cannot place it
             gathered = param.detach().flatten()[start:][: local.numel()]
             if start is not None and not torch.allclose(
                 gathered, local.to(gathered), rtol=0, atol=0, equal_nan=True
@@ -256,11 +283,13 @@ def find_changed_copy(module: Any) -> str | None:
     return None
 
 
-def _matching_piece(key: str, saved: Any, live: Any) -> Any:
+def _get_matching_piece(key: str, saved: Any, live: Any) -> Any:
+    """Return the saved array for the live shard. Raises StateError unless it is the same shard."""
     if is_flat_node(saved) and type(live) is FlatShard:
         offset, piece = saved["data"]["pieces"][0]
-        form = saved[FLAT], offset and offset[0], piece.shape, piece.dtype
-        if form == (list(live.shape), live.start, live.local.shape, live.local.dtype):
+        saved_start = offset[0] if offset else None
+        saved_layout = saved[FLAT], saved_start, piece.shape, piece.dtype
+        if saved_layout == (list(live.shape), live.start, live.local.shape, live.local.dtype):
             return piece
     raise StateError(
         f"{key} had another shape, type or sharding. "

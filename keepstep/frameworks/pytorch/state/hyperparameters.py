@@ -13,7 +13,6 @@ import inspect
 import math
 import warnings
 from collections.abc import Iterator, Mapping
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -38,13 +37,16 @@ OVERWRITTEN = "your script overwrote it after run.restore. To keep its schedule,
 NEEDS_STATE = "not applied, because the saved optimizer has no state for it"
 RATE_TOLERANCE = 1e-5  # relative; a rate may be a tensor of float32
 ParamGroups = list[dict[str, Any]]
-_NO_SETTINGS = frozenset(
+GroupEdits = dict[str, tuple[Any, Any]]  # (old value, new value) by the key of a setting
+_NON_SETTING_KEYS = frozenset(
     {"params", "param_names", "foreach", "fused", "capturable", "differentiable"}
 )
 # What schedulers read from a group.
-_SCHEDULED = frozenset({"lr", "initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum"})
+_SCHEDULED_KEYS = frozenset(
+    {"lr", "initial_lr", "max_lr", "min_lr", "base_momentum", "max_momentum"}
+)
 # Entries of a scheduler's state that count its progress, or that follow from the settings.
-_DERIVED = frozenset(
+_DERIVED_KEYS = frozenset(
     {
         "last_epoch",
         "_step_count",
@@ -79,28 +81,24 @@ class TorchHyperparameters(PartHyperparameters):
         )
 
     def follow(self, parts: Mapping[str, Any]) -> None:
+        """Record the settings of each optimizer that is new or has new schedulers."""
         super().follow(parts)
-        found = dict(parts)
-        for name, part in parts.items():
-            if not isinstance(part, Optimizer) and not _is_scheduler(part):
-                found |= {
-                    f"{name}.{key}": value for key, value in getattr(part, "__dict__", {}).items()
-                }
-        first_names = {_identity(value): name for name, value in reversed(found.items())}
-        unique = {
-            name: value for name, value in found.items() if first_names[_identity(value)] == name
-        }
-        schedulers = {name: value for name, value in unique.items() if _is_scheduler(value)}
-        for name, optimizer in unique.items():
-            if isinstance(optimizer, Optimizer):
-                own = {
-                    key: each
-                    for key, each in schedulers.items()
-                    if each.optimizer.param_groups is optimizer.param_groups
-                }
-                known = self._schedules.get(name)
-                if known is None or (known.optimizer, known.schedulers) != (optimizer, own):
-                    self._schedules[name] = OptimizerSchedule(name, optimizer, own)
+        objects = _list_parts_and_attributes(parts)
+        schedulers = {name: value for name, value in objects.items() if _is_scheduler(value)}
+        for name, optimizer in objects.items():
+            if not isinstance(optimizer, Optimizer):
+                continue
+            its_schedulers = {
+                key: scheduler
+                for key, scheduler in schedulers.items()
+                if scheduler.optimizer.param_groups is optimizer.param_groups
+            }
+            schedule = self._schedules.get(name)
+            if schedule is None or (schedule.optimizer, schedule.schedulers) != (
+                optimizer,
+                its_schedulers,
+            ):
+                self._schedules[name] = OptimizerSchedule(name, optimizer, its_schedulers)
 
     def optimizers(self) -> dict[str, Any]:
         return {name: schedule.record for name, schedule in self._schedules.items()}
@@ -108,14 +106,18 @@ class TorchHyperparameters(PartHyperparameters):
     def merge_optimizers(
         self, parts: dict[str, Any], old: dict[str, Any]
     ) -> tuple[dict[str, Any], list[HyperparameterChange]]:
+        """Apply the settings that the script has changed. Return the parts, and the changes.
+
+        ``old`` is the result of ``optimizers`` for the script that saved the state.
+        """
         changes = []
         for name, schedule in self._schedules.items():
             if name in old:
-                found = schedule.merge(old[name], self.is_other_job, self.is_rebuilt)
-                # Otherwise, a repeated step shows an overwritten rate.
-                if found or (self.is_other_job and schedule.schedulers):
+                new_changes = schedule.merge(old[name], self.is_other_job, self.is_rebuilt)
+                # Prepare ``find_overwritten``. In the other cases, a repeated step shows that.
+                if new_changes or (self.is_other_job and schedule.schedulers):
                     schedule.remember_rates()
-                changes += found
+                changes += new_changes
         return parts, changes
 
     def find_overwritten(self) -> list[HyperparameterChange]:
@@ -127,205 +129,248 @@ class TorchHyperparameters(PartHyperparameters):
 
 
 class OptimizerSchedule:
-    """An optimizer and its schedulers, with their settings as the script made them."""
+    """An optimizer and its schedulers, with their settings as the script made them.
+
+    Create it before the restore. ``record`` has these settings as plain values, and is saved for a
+    later script to compare with. "Groups" are the optimizer's ``param_groups``, and "states" are
+    the schedulers' ``state_dict`` by name.
+    """
 
     def __init__(self, name: str, optimizer: Optimizer, schedulers: dict[str, Any]) -> None:
         self.name = name
         self.optimizer = optimizer
         self.schedulers = schedulers
-        self._groups, self._states = self._read_groups(), self._read_states()
-        self._merged: tuple[ParamGroups, dict[str, Any]] | None = None  # see ``remember_rates``
+        self._script_groups = self._read_groups()
+        self._script_states = self._read_states()
+        self._remembered: tuple[ParamGroups, dict[str, Any]] | None = None  # see ``remember_rates``
         self.record = {
             "defaults": to_plain_value(
                 {
                     key: value
                     for key, value in getattr(optimizer, "defaults", {}).items()
-                    if key not in _NO_SETTINGS
+                    if key not in _NON_SETTING_KEYS
                 }
             ),
-            "groups": to_plain_value(self._groups),
+            "groups": to_plain_value(self._script_groups),
             "stepped": _has_stepped(optimizer),
-            "scheduled": any(map(_position, self._states.values())),
-            "states": to_plain_value(self._states),
+            "scheduled": any(map(_get_scheduler_position, self._script_states.values())),
+            "states": to_plain_value(self._script_states),
             "kinds": {key: _describe_scheduler(scheduler) for key, scheduler in schedulers.items()},
         }
 
     def merge(
         self, old: dict[str, Any], is_other_job: bool, is_rebuilt: bool
     ) -> list[HyperparameterChange]:
-        """Apply what has changed since the record ``old``, and return it.
+        """Apply the settings that have changed since the record ``old``, and return them.
 
         Call it after the saved state is restored.
         """
-        new_functions = list(_function_changes(self.schedulers)) if is_other_job else []
-        if trees_equal(old, self.record) and not new_functions:
+        function_changes = list(_find_function_changes(self.schedulers)) if is_other_job else []
+        if trees_equal(old, self.record) and not function_changes:
             return []
-        saved = self._read_groups()
-        states = self._read_states()
-        # The groups of a used optimizer may come from the script's own checkpoint, which is a newer
-        # one at each restart.
-        used = any(
-            record["scheduled"] or (record["stepped"] and not is_other_job)
-            for record in (old, self.record)
+        saved_groups = self._read_groups()
+        saved_states = self._read_states()
+
+        # Find what has changed in the groups and in the schedulers.
+        compares_groups = not is_rebuilt and self._can_compare_groups(
+            old, saved_groups, is_other_job
         )
-        by_group = not (used or is_rebuilt) and len(old["groups"]) == len(self._groups) == len(
-            saved
-        )
-        before, after = (
-            (old["groups"], self.record["groups"])
-            if by_group
-            else self._by_defaults(old["defaults"], to_plain_value(saved))
-        )
+        if compares_groups:
+            before, after = old["groups"], self.record["groups"]
+        else:
+            before, after = self._infer_groups_from_defaults(
+                old["defaults"], to_plain_value(saved_groups)
+            )
         edits = [
-            self._edits(*each) for each in zip(before, after, to_plain_value(saved), strict=True)
+            self._find_group_edits(old_group, new_group, saved_group)
+            for old_group, new_group, saved_group in zip(
+                before, after, to_plain_value(saved_groups), strict=True
+            )
         ]
-        rescheduled = list(self._scheduler_changes(old, to_plain_value(states))) or new_functions
-        if not rescheduled and not any(edits):
+        scheduler_changes = (
+            list(self._find_scheduler_changes(old, to_plain_value(saved_states)))
+            or function_changes
+        )
+        if not scheduler_changes and not any(edits):
             return []
+
+        # If the schedule is affected, bring the schedulers to the saved position with new settings.
         replayed = None
-        if rescheduled or any(_SCHEDULED & edit.keys() for edit in edits):
-            is_same_code = not new_functions and not any(
+        if scheduler_changes or any(_SCHEDULED_KEYS & edit.keys() for edit in edits):
+            is_same_code = not function_changes and not any(
                 find_changes("", old["kinds"], self.record["kinds"])
             )
-            replayed = self._replay(old, saved, states, is_same_code) if by_group else None
-            self._merge_states(old["states"], states, before, after, replayed is not None)
-        if replayed is None:
-            moves = [
-                edit | ({"lr": edit["initial_lr"]} if "initial_lr" in edit else {})
-                for edit in edits
+            if compares_groups:
+                replayed = self._replay(old, saved_groups, saved_states, is_same_code)
+            self._merge_scheduler_states(
+                old["states"], saved_states, before, after, replayed=replayed is not None
+            )
+
+        current_edits = _find_current_edits(edits, replayed)
+        self._write_groups(
+            [
+                self._apply_edits(group, edit)
+                for group, edit in zip(saved_groups, current_edits, strict=True)
             ]
-        else:
-            moves = [
-                {key: (a.get(key), b[key]) for key in b if a.get(key) != b[key]}
-                for a, b in zip(*replayed, strict=True)
-            ]
-        self._write_groups([self._moved(*each) for each in zip(saved, moves, strict=True)])
-        return [*self._described(edits, bool(rescheduled)), *rescheduled]
+        )
+        return [*self._describe_edits(edits, bool(scheduler_changes)), *scheduler_changes]
 
     def remember_rates(self) -> None:
-        self._merged = self._read_groups(), self._read_states()
+        """Remember the current groups and scheduler states, for ``find_overwritten``."""
+        self._remembered = self._read_groups(), self._read_states()
 
     def find_overwritten(self) -> list[HyperparameterChange]:
-        """Return the first rate that differs from what the schedulers alone make of the remembered
-        one.
+        """Return a change if the script has overwritten a rate since ``remember_rates``.
+
+        We run the schedulers again from there, and report the first rate that comes out
+        differently.
         """
-        if self._merged is None:
+        if self._remembered is None:
             return []
-        groups, states = self._merged
+        old_groups, old_states = self._remembered
         groups_now = self._read_groups()
         states_now = self._read_states()
-        stepped = [
+        stepped_names = [
             name
-            for name in states
-            if not trees_equal(to_plain_value(states[name]), to_plain_value(states_now[name]))
+            for name in old_states
+            if not trees_equal(to_plain_value(old_states[name]), to_plain_value(states_now[name]))
         ]
-        if not all(_counts_steps(self.schedulers[name]) for name in stepped):
-            return []
+        if not all(_counts_steps(self.schedulers[name]) for name in stepped_names):
+            return []  # we cannot repeat a step that depends on a metric
         try:
-            expected = self._run(
-                groups,
-                states,
-                {name: _position(states_now[name]) - _position(states[name]) for name in stepped},
-            )
+            step_counts = {
+                name: _get_scheduler_position(states_now[name])
+                - _get_scheduler_position(old_states[name])
+                for name in stepped_names
+            }
+            expected_groups = self._run_schedulers(old_groups, old_states, step_counts)
         except Exception:  # the user's scheduler may raise anything
             return []
         finally:
             self._write_groups(groups_now)
             for name, state in states_now.items():
                 self.schedulers[name].load_state_dict(state)
-        rates = (
-            (a.get("lr"), b.get("lr"))
-            for a, b in zip(expected, to_plain_value(groups_now), strict=True)
-        )
-        return [
-            HyperparameterChange(f"{self.name}.lr", *pair, OVERWRITTEN)
-            for pair in rates
-            if _rates_differ(*pair)
-        ][:1]
+        changes = [
+            HyperparameterChange(f"{self.name}.lr", expected["lr"], actual["lr"], OVERWRITTEN)
+            for expected, actual in zip(expected_groups, to_plain_value(groups_now), strict=True)
+            if _rates_differ(expected.get("lr"), actual.get("lr"))
+        ]
+        return changes[:1]
 
     # -- what has changed
 
-    def _by_defaults(
-        self, old: dict[str, Any], saved: ParamGroups
-    ) -> tuple[ParamGroups, ParamGroups]:
-        """Return the groups before and after the change, judging by the arguments of the
-        optimizer's constructor alone.
+    def _can_compare_groups(
+        self, old: dict[str, Any], saved_groups: ParamGroups, is_other_job: bool
+    ) -> bool:
+        """Return whether the groups in both records, ``old`` and ours, are as scripts made them.
+
+        The groups of a used optimizer may come from the script's own checkpoint instead, which is a
+        newer one at each restart.
         """
-        new = self.record["defaults"]
-        before = []
-        after = []
-        for group in saved:
-            base = group.get("initial_lr", old.get("lr"))
-            others = [
-                key for key in old if key in new and key != "lr" and group.get(key) == old[key]
+        was_used = any(
+            record["scheduled"] or (record["stepped"] and not is_other_job)
+            for record in (old, self.record)
+        )
+        return not was_used and len(old["groups"]) == len(self._script_groups) == len(saved_groups)
+
+    def _infer_groups_from_defaults(
+        self, old_defaults: dict[str, Any], saved_groups: ParamGroups
+    ) -> tuple[ParamGroups, ParamGroups]:
+        """Return the groups before and after the script's change, judging by ``defaults``.
+
+        A group follows a changed default if it had the old one. Its rates scale with the default
+        rate.
+        """
+        new_defaults = self.record["defaults"]
+        groups_before = []
+        groups_after = []
+        for group in saved_groups:
+            keys_at_default = [
+                key
+                for key in old_defaults
+                if key in new_defaults and key != "lr" and group.get(key) == old_defaults[key]
             ]
-            before.append({key: old[key] for key in others})
-            after.append({key: new[key] for key in others})
-            if old.get("lr") and new.get("lr") is not None:
+            before = {key: old_defaults[key] for key in keys_at_default}
+            after = {key: new_defaults[key] for key in keys_at_default}
+            if old_defaults.get("lr") and new_defaults.get("lr") is not None:
                 rates: dict[str, Any] = {
                     key: group[key] for key in ("initial_lr", "max_lr", "min_lr") if key in group
-                } or {"lr": base}
-                before[-1] |= rates
-                after[-1] |= {
-                    key: rescale_rate(old["lr"], new["lr"], rate) for key, rate in rates.items()
                 }
-        return before, after
+                if not rates:  # no scheduler has noted its base rates in the group
+                    rates = {"lr": old_defaults["lr"]}
+                for key, rate in rates.items():
+                    before[key] = rate
+                    after[key] = rescale_rate(old_defaults["lr"], new_defaults["lr"], rate)
+            groups_before.append(before)
+            groups_after.append(after)
+        return groups_before, groups_after
 
-    def _edits(
+    def _find_group_edits(
         self, old: dict[str, Any], new: dict[str, Any], saved: dict[str, Any]
-    ) -> dict[str, tuple[Any, Any]]:
-        """Return (old, new) by setting.
+    ) -> GroupEdits:
+        """Return the settings of one group that the new script makes differently than the old one.
 
-        A script that builds a group as it was at the restored step has changed nothing.
+        ``saved`` is the restored group. A script that builds it with those values has changed
+        nothing.
         """
-        edits = {
-            key: (old[key], value) for key, value in new.items() if key in old and old[key] != value
-        }
-        on_plateau = bool(self.schedulers) and "initial_lr" not in new
-        return {
-            key: pair
-            for key, pair in edits.items()
-            if not is_close(pair[1], saved.get(key)) or (key == "lr" and on_plateau)
-        }
+        # A scheduler that sets no initial rate, such as one for plateaus, may have reduced the
+        # saved rate to the new value by chance.
+        has_plateau_scheduler = bool(self.schedulers) and "initial_lr" not in new
+        edits = {}
+        for key, value in new.items():
+            if key not in old or old[key] == value:
+                continue
+            if not is_close(value, saved.get(key)) or (key == "lr" and has_plateau_scheduler):
+                edits[key] = (old[key], value)
+        return edits
 
-    def _scheduler_changes(
-        self, old: dict[str, Any], saved: dict[str, Any]
+    def _find_scheduler_changes(
+        self, old: dict[str, Any], saved_states: dict[str, Any]
     ) -> Iterator[HyperparameterChange]:
+        """Yield the changes to schedulers' settings, classes and functions since ``old``.
+
+        A setting does not count if the restored state has its new value already.
+        """
         for name in self.schedulers.keys() & old["states"].keys():
-            new = _settings(self.record["states"][name])
+            new_settings = _drop_derived_entries(self.record["states"][name])
             unlike_saved = {
-                change.name for change in find_changes(name, _settings(saved[name]), new)
+                change.name
+                for change in find_changes(
+                    name, _drop_derived_entries(saved_states[name]), new_settings
+                )
             }
             yield from (
                 change
-                for change in find_changes(name, _settings(old["states"][name]), new)
+                for change in find_changes(
+                    name, _drop_derived_entries(old["states"][name]), new_settings
+                )
                 if change.name in unlike_saved
             )
             yield from find_changes(name, old["kinds"][name], self.record["kinds"][name])
 
-    def _described(
-        self, edits: list[dict[str, tuple[Any, Any]]], rescheduled: bool
+    def _describe_edits(
+        self, edits: list[GroupEdits], has_scheduler_changes: bool
     ) -> list[HyperparameterChange]:
-        found: dict[str, HyperparameterChange] = {}  # groups with the same change share an entry
+        """Describe the edits of all groups for the user. Call it after they are applied."""
+        changes: dict[str, HyperparameterChange] = {}  # groups with the same change share an entry
         for edit, group in zip(edits, self.optimizer.param_groups, strict=True):
+            # With a scheduler, an edit of "lr" may only follow from another change that we report.
+            is_rate_derived = "initial_lr" in group and (
+                has_scheduler_changes or "initial_lr" in edit
+            )
             for key, (old, new) in edit.items():
-                if key == "lr" and "initial_lr" in group and (rescheduled or "initial_lr" in edit):
+                if key == "lr" and is_rate_derived:
                     continue
-                change = HyperparameterChange(
-                    f"{self.name}.{key.removeprefix('initial_')}",
-                    old,
-                    new,
-                    NEEDS_STATE * self._needs_state(key, old),
-                )
+                note = NEEDS_STATE if self._needs_state(key, old) else ""
                 if key in ("lr", "initial_lr") and to_plain_value(group["lr"]) != new:
-                    change = replace(
-                        change,
-                        note=f"its schedule is now at {format_value(to_plain_value(group['lr']))}",
-                    )
-                found[str(change)] = change
-        return list(found.values())
+                    note = f"its schedule is now at {format_value(to_plain_value(group['lr']))}"
+                name = f"{self.name}.{key.removeprefix('initial_')}"
+                change = HyperparameterChange(name, old, new, note)
+                changes[str(change)] = change
+        return list(changes.values())
 
     def _needs_state(self, key: str, old: Any) -> bool:
+        """Return whether turning this setting on needs state that the saved optimizer lacks."""
         return not old and (
             key in ("amsgrad", "centered")
             or (key == "momentum" and isinstance(self.optimizer, RMSprop))
@@ -334,14 +379,19 @@ class OptimizerSchedule:
     # -- applying it
 
     def _replay(
-        self, old: dict[str, Any], saved: ParamGroups, states: dict[str, Any], is_same_code: bool
+        self,
+        old: dict[str, Any],
+        saved_groups: ParamGroups,
+        saved_states: dict[str, Any],
+        is_same_code: bool,
     ) -> tuple[ParamGroups, ParamGroups] | None:
         """Run the old schedule and then the new one to the saved position.
 
-        Return the groups of each, or None if that is impossible.
+        Return the groups that each gives there, or None if that is impossible. ``old`` is the old
+        script's record. ``is_same_code``: the schedulers' classes and functions are unchanged.
         """
         positions = {
-            name: _position(states[name])
+            name: _get_scheduler_position(saved_states[name])
             for name, scheduler in self.schedulers.items()
             if _counts_steps(scheduler)
         }
@@ -349,67 +399,82 @@ class OptimizerSchedule:
             return None
         try:
             if is_same_code and positions.keys() <= old["states"].keys():
-                before = self._run(old["groups"], old["states"], positions)
-            else:  # we no longer have the old code
-                rates = [
-                    {key: to_plain_value(group[key]) for key in _SCHEDULED & group.keys()}
-                    for group in saved
+                before = self._run_schedulers(old["groups"], old["states"], positions)
+            else:  # we no longer have the old code, so take the saved rates as its result
+                saved_rates = [
+                    {key: to_plain_value(group[key]) for key in _SCHEDULED_KEYS & group.keys()}
+                    for group in saved_groups
                 ]
-                before = [group | now for group, now in zip(old["groups"], rates, strict=True)]
-            return before, self._run(self._groups, self._states, positions)
+                before = [
+                    group | group_rates
+                    for group, group_rates in zip(old["groups"], saved_rates, strict=True)
+                ]
+            return before, self._run_schedulers(self._script_groups, self._script_states, positions)
         except Exception:  # the user's scheduler may raise anything
             return None
 
-    def _run(
-        self, groups: ParamGroups, states: dict[str, Any], positions: dict[str, int]
+    def _run_schedulers(
+        self, groups: ParamGroups, states: dict[str, Any], step_counts: dict[str, int]
     ) -> ParamGroups:
+        """Start from ``groups`` and ``states``, step the named schedulers, and return the groups.
+
+        This changes the live optimizer and schedulers.
+        """
         self._write_groups(groups)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # about steps without an update
-            for name, position in positions.items():
+            for name, step_count in step_counts.items():
                 self.schedulers[name].load_state_dict(copy_tree(states[name]))
-                for _ in range(position):
+                for _ in range(step_count):
                     self.schedulers[name].step()
-        found: ParamGroups = to_plain_value(self._read_groups())
-        return found
+        resulting_groups: ParamGroups = to_plain_value(self._read_groups())
+        return resulting_groups
 
-    def _merge_states(
+    def _merge_scheduler_states(
         self,
-        old: dict[str, Any],
-        saved: dict[str, Any],
+        old_states: dict[str, Any],
+        saved_states: dict[str, Any],
         before: ParamGroups,
         after: ParamGroups,
         replayed: bool,
     ) -> None:
-        """Give the new settings to the schedulers that were not run again."""
+        """Give the new settings to the schedulers that ``_replay`` has not run.
+
+        ``before`` and ``after`` are the groups as the old and the new script make them.
+        """
         for name, scheduler in self.schedulers.items():
             if not (replayed and _counts_steps(scheduler)):
-                state = merge_changes(old.get(name), self._states[name], saved[name])
+                state = merge_changes(
+                    old_states.get(name), self._script_states[name], saved_states[name]
+                )
                 if len(state.get("base_lrs", ())) == len(after):
-                    rates = zip(before, after, saved[name]["base_lrs"], strict=True)
+                    rates = zip(before, after, saved_states[name]["base_lrs"], strict=True)
                     state["base_lrs"] = [
-                        rescale_rate(a.get("initial_lr", 0), b.get("initial_lr", 0), rate)
-                        for a, b, rate in rates
+                        rescale_rate(
+                            old_group.get("initial_lr", 0), new_group.get("initial_lr", 0), rate
+                        )
+                        for old_group, new_group, rate in rates
                     ]
                 scheduler.load_state_dict(state)
 
-    def _moved(self, saved: dict[str, Any], moves: dict[str, tuple[Any, Any]]) -> dict[str, Any]:
-        """Return a saved group after the changes ``moves``, which has (old, new) by setting."""
+    def _apply_edits(self, saved: dict[str, Any], edits: GroupEdits) -> dict[str, Any]:
+        """Return a saved group with the edits applied. Its rate is scaled, so a reduction stays."""
         group = saved | {
-            key: new for key, (old, new) in moves.items() if not self._needs_state(key, old)
+            key: new for key, (old, new) in edits.items() if not self._needs_state(key, old)
         }
-        if "lr" in moves:
-            group["lr"] = rescale_rate(*moves["lr"], to_plain_value(saved["lr"]))
-            # It gets its scheduler after run.restore.
-            if "initial_lr" in saved and not self.schedulers and "initial_lr" not in moves:
+        if "lr" in edits:
+            old_rate, new_rate = edits["lr"]
+            group["lr"] = rescale_rate(old_rate, new_rate, to_plain_value(saved["lr"]))
+            # The optimizer had a scheduler, but gets its new one only after run.restore.
+            if "initial_lr" in saved and not self.schedulers and "initial_lr" not in edits:
                 group["initial_lr"] = rescale_rate(
-                    *moves["lr"], to_plain_value(saved["initial_lr"])
+                    old_rate, new_rate, to_plain_value(saved["initial_lr"])
                 )
         return group
 
     def _read_groups(self) -> ParamGroups:
         return [
-            copy_tree({key: value for key, value in group.items() if key not in _NO_SETTINGS})
+            copy_tree({key: value for key, value in group.items() if key not in _NON_SETTING_KEYS})
             for group in self.optimizer.param_groups
         ]
 
@@ -419,6 +484,7 @@ class OptimizerSchedule:
         }
 
     def _write_groups(self, groups: ParamGroups) -> None:
+        """Set the groups' settings and the schedulers' last rates. Tensors are filled in place."""
         for group, values in zip(self.optimizer.param_groups, groups, strict=True):
             for key, value in values.items():
                 if torch.is_tensor(group.get(key)) and isinstance(
@@ -434,30 +500,63 @@ class OptimizerSchedule:
                 ]
 
 
+def _find_current_edits(
+    edits: list[GroupEdits], replayed: tuple[ParamGroups, ParamGroups] | None
+) -> list[GroupEdits]:
+    """Return how each group changes at the saved position, given the script's ``edits``.
+
+    ``replayed`` has the groups that the old and the new schedule give there, if we could run them.
+    """
+    if replayed is None:  # the current rate follows the initial one
+        return [
+            edit | {"lr": edit["initial_lr"]} if "initial_lr" in edit else edit for edit in edits
+        ]
+    old_groups, new_groups = replayed
+    return [
+        {key: (old.get(key), new[key]) for key in new if old.get(key) != new[key]}
+        for old, new in zip(old_groups, new_groups, strict=True)
+    ]
+
+
+def _list_parts_and_attributes(parts: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the parts and their attributes, each object only under its first name.
+
+    The attributes of optimizers and schedulers are left out.
+    """
+    objects = dict(parts)
+    for name, part in parts.items():
+        if not isinstance(part, Optimizer) and not _is_scheduler(part):
+            objects |= {
+                f"{name}.{key}": value for key, value in getattr(part, "__dict__", {}).items()
+            }
+    first_names: dict[int, str] = {}
+    for name, value in objects.items():
+        first_names.setdefault(_identity(value), name)
+    return {name: objects[name] for name in first_names.values()}
+
+
 def _identity(value: Any) -> int:
-    """An optimizer and its wrappers count as one."""
+    """Return an id under which an optimizer and its wrappers count as one."""
     return id(value.param_groups if isinstance(value, Optimizer) else value)
 
 
 def _is_scheduler(value: Any) -> bool:
-    """Whether it is a scheduler.
+    """Return whether it is a learning rate scheduler.
 
-    Those of timm and of many scripts have another base class: they hold an optimizer but don't save
-    it.
+    Those of timm and of many scripts have another base class. We recognize them because they hold
+    an optimizer, but no other training state, and don't save the optimizer.
     """
     fields = getattr(value, "__dict__", {})
-    if isinstance(value, Optimizer | torch.nn.Module) or not isinstance(
-        fields.get("optimizer"), Optimizer
-    ):
+    if isinstance(value, Optimizer | torch.nn.Module):
+        return False
+    if not isinstance(fields.get("optimizer"), Optimizer):
         return False
     if isinstance(value, LRScheduler):
         return True
     try:
-        state = (
-            value.state_dict()
-            if has_state_dict(value) and not _has_training_state(fields)
-            else None
-        )
+        if not has_state_dict(value) or _has_training_state(fields):
+            return False
+        state = value.state_dict()
         return isinstance(state, dict) and not _has_training_state(state)
     except Exception:  # its state may exist only after a step
         return False
@@ -475,6 +574,7 @@ def _has_training_state(tree: Any) -> bool:
 
 
 def _has_stepped(optimizer: Optimizer) -> bool:
+    """Return whether the optimizer has state whose step count is above 0, or is missing."""
     return any(
         not isinstance(entry, dict) or entry.get("step", 1) > 0
         for entry in getattr(optimizer, "state", {}).values()
@@ -483,71 +583,76 @@ def _has_stepped(optimizer: Optimizer) -> bool:
 
 def _counts_steps(scheduler: Any) -> bool:
     """Whether its rate depends on the number of its steps, and on no metric."""
-    return isinstance(scheduler, LRScheduler) and inspect.signature(
-        scheduler.step
-    ).parameters.keys() <= {"epoch"}
+    if not isinstance(scheduler, LRScheduler):
+        return False
+    return inspect.signature(scheduler.step).parameters.keys() <= {"epoch"}
 
 
-def _position(state: dict[str, Any]) -> int:
+def _get_scheduler_position(state: dict[str, Any]) -> int:
+    """Return the step count in a scheduler's state. For a chain, take its first member's."""
     if "last_epoch" not in state and state.get("_schedulers"):
-        return _position(state["_schedulers"][0])
+        return _get_scheduler_position(state["_schedulers"][0])
     return max(0, int(state.get("last_epoch") or 0))
 
 
-def _settings(state: Any) -> Any:
+def _drop_derived_entries(state: Any) -> Any:
+    """Return only the settings in a scheduler's state, also in those of its inner schedulers."""
     if type(state) is dict:
-        return {key: _settings(value) for key, value in state.items() if key not in _DERIVED}
-    return list(map(_settings, state)) if type(state) is list else state
+        return {
+            key: _drop_derived_entries(value)
+            for key, value in state.items()
+            if key not in _DERIVED_KEYS
+        }
+    return list(map(_drop_derived_entries, state)) if type(state) is list else state
 
 
 def _describe_scheduler(scheduler: Any) -> dict[str, Any]:
     """Return what defines a scheduler besides its state: its class, its function, and the numbers
     that ``partial`` gives to it.
     """
-    found: dict[str, Any] = {"type": type(scheduler).__name__}
+    description: dict[str, Any] = {"type": type(scheduler).__name__}
     for function in getattr(scheduler, "lr_lambdas", ()):
-        values = dict(function.keywords) if isinstance(function, partial) else {}
+        keywords = dict(function.keywords) if isinstance(function, partial) else {}
         function = function.func if isinstance(function, partial) else function
         if inspect.isfunction(function):
-            found["function"] = function.__name__
-        found |= {name: value for name, value in values.items() if type(value) in (int, float)}
-    return found | {
+            description["function"] = function.__name__
+        description |= {
+            name: value for name, value in keywords.items() if type(value) in (int, float)
+        }
+    return description | {
         str(i): _describe_scheduler(inner)
         for i, inner in enumerate(getattr(scheduler, "_schedulers", ()))
     }
 
 
-def _function_changes(schedulers: Mapping[str, Any]) -> Iterator[HyperparameterChange]:
-    """Yield a change for each restored ``LambdaLR`` whose function now gives another rate at the
-    saved position.
+def _find_function_changes(schedulers: Mapping[str, Any]) -> Iterator[HyperparameterChange]:
+    """Yield a change for each restored ``LambdaLR`` whose function now gives another rate.
+
+    It compares the saved last rate with what the function gives at the saved position.
     """
     for name, scheduler in schedulers.items():
-        yield from _function_changes(
-            {f"{name}.{i}": inner for i, inner in enumerate(getattr(scheduler, "_schedulers", ()))}
-        )
-        if (
-            not isinstance(scheduler, LambdaLR)
-            or scheduler.last_epoch < 0
-            or any(scheduler.state_dict().get("lr_lambdas", ()))
-        ):
+        inner_schedulers = enumerate(getattr(scheduler, "_schedulers", ()))
+        yield from _find_function_changes({f"{name}.{i}": inner for i, inner in inner_schedulers})
+        if not isinstance(scheduler, LambdaLR) or scheduler.last_epoch < 0:
+            continue
+        if any(scheduler.state_dict().get("lr_lambdas", ())):
             continue  # a call could change a function that has a state
         try:
-            if all(
+            seems_constant = all(
                 function(0) == function(scheduler.last_epoch) for function in scheduler.lr_lambdas
-            ):
+            )
+            if seems_constant:
                 continue  # it may read a counter that the script has yet to set
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # about a call outside of a step
-                rates = zip(
-                    to_plain_value(scheduler.get_last_lr()),
-                    to_plain_value(scheduler.get_lr()),
-                    strict=False,
-                )
+                saved_rates = to_plain_value(scheduler.get_last_lr())
+                rate_pairs = zip(saved_rates, to_plain_value(scheduler.get_lr()), strict=False)
         except Exception:  # the function may use a variable that has no value yet
             continue
-        yield from [
-            HyperparameterChange(f"{name}.lr", *pair) for pair in rates if _rates_differ(*pair)
-        ][:1]
+        for saved_rate, new_rate in rate_pairs:
+            if _rates_differ(saved_rate, new_rate):
+                yield HyperparameterChange(f"{name}.lr", saved_rate, new_rate)
+                break
 
 
 def _rates_differ(a: Any, b: Any) -> bool:

@@ -18,48 +18,55 @@ _WRAPPERS = re.compile(r"\b(?:_fsdp_wrapped_module|_checkpoint_wrapped_module|_o
 
 
 def describe_lora_adapters(parts: dict[str, Any]) -> dict[str, str]:
-    """Return a note for each part that has exactly one active LoRA adapter.
+    """Return a description for each part that has exactly one active LoRA adapter.
 
     It is one JSON text, which is cheap to save at each step.
     """
-    notes = {}
-    for name, part in parts.items() if "peft" in sys.modules else ():
-        models: list[Any] = (
-            [each for each in part.modules() if isinstance_by_name(each, "peft.PeftModel")]
-            if isinstance(part, torch.nn.Module)
-            else []
-        )
+    if "peft" not in sys.modules:
+        return {}
+    descriptions = {}
+    for name, part in parts.items():
+        if not isinstance(part, torch.nn.Module):
+            continue
+        models: list[Any] = [
+            module for module in part.modules() if isinstance_by_name(module, "peft.PeftModel")
+        ]
         adapters = [(model, adapter) for model in models for adapter in model.active_adapters]
-        if len(adapters) == 1 and (note := _describe_adapter(*adapters[0])):
-            notes[name] = json.dumps(
-                note, default=lambda value: sorted(value) if isinstance(value, set) else str(value)
+        if len(adapters) == 1 and (description := _describe_adapter(*adapters[0])):
+            descriptions[name] = json.dumps(
+                description,
+                default=lambda value: sorted(value) if isinstance(value, set) else str(value),
             )
-    return notes
+    return descriptions
 
 
 def _describe_adapter(model: Any, adapter: str) -> dict[str, Any] | None:
+    """Return a PEFT model's adapter with its config, or None if it is not LoRA.
+
+    "others" names the weights outside the adapter that differ from the base model too.
+    """
     config = model.peft_config.get(adapter)
     if getattr(config, "peft_type", None) != "LORA":
         return None
-    resized = {
+    resized_ids = {
         id(param)
         for layer in _resized_embeddings(model.get_base_model())
         for param in layer.parameters()
     }
-    named = model.named_parameters(remove_duplicate=False)
-    changed = [
+    named_params = model.named_parameters(remove_duplicate=False)
+    changed_names = [
         _WRAPPERS.sub("", name)
-        for name, param in named
-        if param.requires_grad or id(param) in resized
+        for name, param in named_params
+        if param.requires_grad or id(param) in resized_ids
     ]
     return {
         "adapter": adapter,
         "config": config.to_dict(),
-        "others": [name for name in changed if not adapter_weight_name(name, adapter)],
+        "others": [name for name in changed_names if not adapter_weight_name(name, adapter)],
     }
 
 
-def _resized_embeddings(model: Any) -> list[Any]:
+def _resized_embeddings(model: Any) -> list[torch.nn.Module]:
     """Return the embeddings if the script has added tokens. The base model lacks their rows."""
     try:
         original = (

@@ -19,15 +19,15 @@ from keepstep.state.saved_arrays import ReadBatch, load_tree
 from keepstep.state.sequences import unpack_sequences
 from keepstep.state.shards import is_sharded_node, is_subclass_node
 
-_STATE_DICT = torch.nn.Module.state_dict
+_TORCH_STATE_DICT = torch.nn.Module.state_dict
 
 
 def module_state(module: torch.nn.Module) -> dict[str, Any]:
-    """Return the same tensors as ``_loadable_state``.
+    """Return the module's ``state_dict``, with the same tensors as ``_loadable_state``.
 
-    If it can, it does not detach them, which takes most of the time.
+    If the module has torch's own method, we skip detaching them, which takes most of the time.
     """
-    if getattr(module.state_dict, "__func__", None) is not _STATE_DICT:
+    if getattr(module.state_dict, "__func__", None) is not _TORCH_STATE_DICT:
         return _loadable_state(module)
     with torch.no_grad():  # a hook may compute with them
         return dict(module.state_dict(keep_vars=True))
@@ -39,62 +39,77 @@ def _loadable_state(module: torch.nn.Module) -> dict[str, Any]:
     """
     state: dict[str, Any] = module.state_dict()
     kind = type(module)
-    if (
-        kind.state_dict is _STATE_DICT
-        or kind.load_state_dict is not torch.nn.Module.load_state_dict
-    ):
+    has_own_state_dict = kind.state_dict is not _TORCH_STATE_DICT
+    has_own_load = kind.load_state_dict is not torch.nn.Module.load_state_dict
+    if not has_own_state_dict or has_own_load:  # then the two methods should fit each other
         return state
-    whole: dict[str, Any] = _STATE_DICT(module)
+    whole: dict[str, Any] = _TORCH_STATE_DICT(module)
     return whole | state if state.keys() < whole.keys() else state
 
 
 def weight_names(module: torch.nn.Module) -> frozenset[str]:
     """Return the keys of the module's state that are parameters or buffers.
 
-    A wrapper may have renamed them.
+    We recognize them by their memory, because a wrapper may have renamed them.
     """
-    weights = _spans(module)
+    weight_spans = _list_weight_spans(module)
     tensors = {
         key: value for key, value in module_state(module).items() if isinstance(value, torch.Tensor)
     }
     return frozenset(
-        key for key, tensor in tensors.items() if is_lazy(tensor) or memory_span(tensor) in weights
+        key
+        for key, tensor in tensors.items()
+        if is_lazy(tensor) or memory_span(tensor) in weight_spans
     )
 
 
 def load_module(
     module: torch.nn.Module, state: dict[str, Any], places: DevicePlacement, device: torch.device
 ) -> None:
+    """Load saved state into a module, through its ``load_state_dict``.
+
+    ``places`` says which tensors other than weights go back to ``device``.
+    """
     live = _loadable_state(module)
-    direct = DIRECT_RESTORE.attempt(_find_direct_spans, module) or ()
-    with ReadBatch() as reads:
-        known = (
-            key
-            for key in state
-            if isinstance(live.get(key), torch.Tensor)
-            and not is_lazy(live[key])
-            and memory_span(live[key]) in direct
-        )
-        done = {key: live[key] for key in known if read_into(reads, key, state[key], live[key])}
-    order = list(state)
-    state = {key: value for key, value in state.items() if key not in done}
-    weights = {
+    filled = _read_weights_in_place(module, state, live)
+    saved_order = list(state)
+    state = {key: value for key, value in state.items() if key not in filled}
+    # Shards and tensor subclasses take their layout and device from the live tensor.
+    nodes = {
         key: value
         for key, value in state.items()
         if isinstance(live.get(key), torch.Tensor) and _is_node(value)
     }
     others = restore_placement(
-        {key: value for key, value in state.items() if key not in weights}, places, device
+        {key: value for key, value in state.items() if key not in nodes}, places, device
     )
-    fitted = unpack_sequences(load_tree(fit_module(state | others, live))) | done
-    # torch skips the copy of a tensor to itself.
-    module.load_state_dict({key: fitted[key] for key in order})
-    for key in filter(lambda key: is_subclass_node(state[key]), weights):
-        write_in_place(live[key], fitted[key])  # the subclass's own copy_ may round
+    loaded = unpack_sequences(load_tree(fit_module(state | others, live))) | filled
+    # The filled tensors cost nothing here, because torch skips the copy of a tensor to itself.
+    module.load_state_dict({key: loaded[key] for key in saved_order})
+    for key, node in nodes.items():
+        if is_subclass_node(node):
+            write_in_place(live[key], loaded[key])  # the subclass's own copy_ may round
     _move_metrics(module)
 
 
-def _spans(module: torch.nn.Module) -> set[Any]:
+def _read_weights_in_place(
+    module: torch.nn.Module, state: dict[str, Any], live: dict[str, Any]
+) -> dict[str, torch.Tensor]:
+    """Read saved weights straight into the ``live`` tensors where that is safe. Return those."""
+    direct_spans = DIRECT_RESTORE.attempt(_find_direct_spans, module) or ()
+    filled = {}
+    with ReadBatch() as reads:
+        for key, saved in state.items():
+            target = live.get(key)
+            if not isinstance(target, torch.Tensor) or is_lazy(target):
+                continue
+            if memory_span(target) in direct_spans and read_into(reads, key, saved, target):
+                filled[key] = target
+    return filled
+
+
+def _list_weight_spans(module: torch.nn.Module) -> set[Any]:
+    """Return the ``memory_span`` of each of the module's parameters and buffers."""
     return {
         memory_span(tensor)
         for tensor in (*module.parameters(), *module.buffers())
@@ -107,7 +122,7 @@ def _find_direct_spans(module: torch.nn.Module) -> set[Any]:
     ``load_state_dict``.
     """
     DIRECT_RESTORE.check(Module=module)
-    return _spans(module) - _find_custom_spans(module) - {None}
+    return _list_weight_spans(module) - _find_custom_spans(module) - {None}
 
 
 def _find_custom_spans(module: torch.nn.Module) -> set[Any]:
@@ -119,13 +134,13 @@ def _find_custom_spans(module: torch.nn.Module) -> set[Any]:
         *module._load_state_dict_pre_hooks.values(),
         *module._load_state_dict_post_hooks.values(),
     )
-    homes = [
-        getattr(code, "__module__", None) or ""
-        for code in (module.load_state_dict, module._load_from_state_dict, *hooks)
+    python_modules = [
+        getattr(function, "__module__", None) or ""
+        for function in (module.load_state_dict, module._load_from_state_dict, *hooks)
     ]
-    if all(home.startswith(("torch.nn.", "torch.distributed.")) for home in homes):
+    if all(name.startswith(("torch.nn.", "torch.distributed.")) for name in python_modules):
         return {each for child in module.children() for each in _find_custom_spans(child)}
-    return _spans(module)
+    return _list_weight_spans(module)
 
 
 def _is_node(value: Any) -> bool:
@@ -137,7 +152,7 @@ def _move_metrics(module: torch.nn.Module) -> None:
 
     A metric keeps the tensors that it is given.
     """
-    kind: Any = getattr(sys.modules.get("torchmetrics"), "Metric", ())
+    metric_class: Any = getattr(sys.modules.get("torchmetrics"), "Metric", ())
     for metric in module.modules():
-        if isinstance(metric, kind) and metric.device.type != "cpu":
+        if isinstance(metric, metric_class) and metric.device.type != "cpu":
             metric.to(metric.device)

@@ -31,99 +31,104 @@ class OptimizerTensorFinder:
     """
 
     def __init__(self) -> None:
-        # Addresses, and the users of their storages.
-        self._seen: tuple[list[int], list[int]] = ([], [])
-        self._aliased: frozenset[int] = frozenset()
+        # The tensors' addresses and their storages' use counts at the last search for aliases.
+        self._last_usage: tuple[list[int], list[int]] = ([], [])
+        self._aliased_addresses: frozenset[int] = frozenset()
 
     def find(
         self,
         parameters: Iterable[torch.Tensor],
         parts: dict[str, Any],
-        of_engines: Sequence[torch.Tensor] = (),
+        engine_tensors: Sequence[torch.Tensor] = (),
     ) -> OptimizerTensors | None:
-        """Return the parameters and the optimizers' tensors. See ``FrameworkAdapter.steady``.
+        """Return the parameters and the optimizers' tensors, or None if no optimizer has any.
 
-        Only DeepSpeed has aliases of the tensors ``of_engines``, and ``update_hooks`` announces its
-        writes.
+        See ``FrameworkAdapter.steady``. The ``engine_tensors`` never count as aliased: only
+        DeepSpeed has aliases of them, and ``update_hooks`` announces its writes.
         """
         optimizers = [
             part.optim if is_zero_optimizer(part) else part
             for part in parts.values()
             if isinstance(part, Optimizer)
         ]
-        if not (optimizers or of_engines):
+        if not (optimizers or engine_tensors):
             return None
-        entries = [
-            entry
+        parameter_states = [
+            state
             for optimizer in optimizers
-            for entry in getattr(optimizer, "state", {}).values()
-            if isinstance(entry, dict)
+            for state in getattr(optimizer, "state", {}).values()
+            if isinstance(state, dict)
         ]
-        owners = [*parameters, *of_engines, *chain.from_iterable(map(dict.values, entries))]
-        tensors = [owner._local_tensor if type(owner) is DTensor else owner for owner in owners]
-        if not PLAIN.issuperset(map(type, tensors)) or {one.layout for one in tensors} != {
-            torch.strided
-        }:
-            pairs = [
-                (owner, one)
-                for owner in owners
-                for one in _plain_inside(owner)
-                if one.layout is torch.strided
-            ]
-            owners = [owner for owner, _ in pairs]
-            tensors = [one for _, one in pairs]
+        state_values = chain.from_iterable(map(dict.values, parameter_states))
+        owners, tensors = _unwrap_tensors([*parameters, *engine_tensors, *state_values])
         addresses = [tensor.data_ptr() for tensor in tensors]
-        # Old builds for CPUs. Then any tensor may have an alias.
-        if not hasattr(torch._C, "_storage_Use_Count"):
-            return (
-                OptimizerTensors(owners, tensors, addresses, frozenset(addresses))
-                if tensors
-                else None
-            )
-        seen = (
-            addresses,
-            [torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) for tensor in tensors],
-        )
-        if seen != self._seen:
-            self._seen, self._aliased = (
-                seen,
-                _find_aliased(tensors, parts) - {tensor.data_ptr() for tensor in of_engines},
-            )
-        return OptimizerTensors(owners, tensors, addresses, self._aliased) if tensors else None
+        if hasattr(torch._C, "_storage_Use_Count"):
+            use_counts = [
+                torch._C._storage_Use_Count(tensor.untyped_storage()._cdata) for tensor in tensors
+            ]
+            if (addresses, use_counts) != self._last_usage:  # else the last search still holds
+                engine_addresses = {tensor.data_ptr() for tensor in engine_tensors}
+                self._aliased_addresses = _find_aliased(tensors, parts) - engine_addresses
+                self._last_usage = addresses, use_counts
+            aliased = self._aliased_addresses
+        else:  # old builds for CPUs cannot count, so any tensor may have an alias
+            aliased = frozenset(addresses)
+        return OptimizerTensors(owners, tensors, addresses, aliased) if tensors else None
 
 
-def _plain_inside(value: Any) -> list[Any]:
+def _unwrap_tensors(values: list[Any]) -> tuple[list[Any], list[torch.Tensor]]:
+    """Return two parallel lists: the owner of each plain, dense tensor in ``values``, and that.
+
+    A plain tensor is its own owner. A subclass may own several, and other values own none.
+    """
+    # Try the usual case first, because it is fast.
+    tensors = [value._local_tensor if type(value) is DTensor else value for value in values]
+    are_all_plain = PLAIN.issuperset(map(type, tensors))
+    if are_all_plain and {tensor.layout for tensor in tensors} == {torch.strided}:
+        return values, tensors
+    pairs = [
+        (owner, tensor)
+        for owner in values
+        for tensor in _list_plain_tensors(owner)
+        if tensor.layout is torch.strided
+    ]
+    return [owner for owner, _ in pairs], [tensor for _, tensor in pairs]
+
+
+def _list_plain_tensors(value: Any) -> list[torch.Tensor]:
+    """Return a plain tensor itself, or those that a tensor subclass wraps. Else return nothing."""
     if type(value) in PLAIN:
         return [value]
-    is_wrapper = isinstance(value, torch.Tensor) and not is_lazy(value)
-    return (
-        [plain for inner in inner_tensors(value).values() for plain in _plain_inside(inner)]
-        if is_wrapper
-        else []
-    )
+    if not isinstance(value, torch.Tensor) or is_lazy(value):
+        return []
+    return [
+        plain for inner in inner_tensors(value).values() for plain in _list_plain_tensors(inner)
+    ]
 
 
-def _find_aliased(tensors: list[Any], parts: dict[str, Any]) -> frozenset[int]:
-    """Return the addresses of the tensors that have an alias.
+def _find_aliased(tensors: list[torch.Tensor], parts: dict[str, Any]) -> frozenset[int]:
+    """Return the addresses of the tensors whose storage has more users than we can account for.
 
-    Memory that torch cannot resize may belong to NumPy, a file or a process.
+    Memory that torch cannot resize counts too: it may belong to NumPy, a file or a process.
     """
-    known = [*tensors, *_padded_shards(parts)]
-    # A view shares its version counter with its base.
-    known += [tensor._base for tensor in known if type(tensor._base) in PLAIN]
-    ours = Counter({tensor._cdata: tensor.untyped_storage()._cdata for tensor in known}.values())
+    known_users: list[Any] = [*tensors, *_padded_shards(parts)]
+    # A view's base is harmless, because the two share their version counter.
+    known_users += [tensor._base for tensor in known_users if type(tensor._base) in PLAIN]
+    # ``_cdata`` is the address of the C++ object, so each tensor counts once.
+    storage_by_user = {tensor._cdata: tensor.untyped_storage()._cdata for tensor in known_users}
+    known_user_counts = Counter(storage_by_user.values())
 
-    def has_alias(storage: Any) -> bool:
-        users = torch._C._storage_Use_Count(storage._cdata) - 1  # without ``storage`` itself
+    def has_alias(storage: torch.UntypedStorage) -> bool:
+        user_count = torch._C._storage_Use_Count(storage._cdata) - 1  # without ``storage`` itself
         return bool(
-            users > ours[storage._cdata]
+            user_count > known_user_counts[storage._cdata]
             or (storage.device.type == "cpu" and not storage.resizable())
         )
 
     return frozenset(tensor.data_ptr() for tensor in tensors if has_alias(tensor.untyped_storage()))
 
 
-def _padded_shards(parts: dict[str, Any]) -> Iterator[Any]:
+def _padded_shards(parts: dict[str, Any]) -> Iterator[torch.Tensor]:
     """Yield the plain tensors that fully_shard holds.
 
     Among them are the aliases from which it gathers parameters.

@@ -22,78 +22,102 @@ from keepstep.state.in_place import format_path, write_in_place
 from keepstep.state.saved_arrays import ReadBatch, SavedArray, load_tree
 
 
-def load_optimizer(optimizer: Any, state: dict[str, Any], replaced: Collection[str] = ()) -> None:
-    """Convert shards to the current layout.
+def load_optimizer(
+    optimizer: torch.optim.Optimizer, state: dict[str, Any], replaced: Collection[str] = ()
+) -> None:
+    """Load a saved ``state_dict`` into an optimizer, with shards converted to the current layout.
 
     ``replaced``: see ``OriginalArrays``. Raises StateError, ValueError.
     """
     if is_zero_optimizer(optimizer):
-        optimizer, state = optimizer.optim, localize_zero_state(optimizer, state)
-    # Another one may keep its state on the CPU.
-    uploads = type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict
-    places = [place for group in state["param_groups"] for place in group["params"]]
-    entries = dict(state["state"])
+        state = localize_zero_state(optimizer, state)
+        optimizer = optimizer.optim
+    # A ``state_dict`` names each parameter by an id, in the order of the groups.
+    param_ids = [param_id for group in state["param_groups"] for param_id in group["params"]]
     params = list_parameters(optimizer)
-    with ReadBatch() as reads:
-        for i, (place, param) in enumerate(zip(places, params, strict=False)):
-            if place in entries:
-                live = {
-                    key: old
-                    for key, old in optimizer.state.get(param, {}).items()
-                    if format_path(("state", i, key)) not in replaced
-                }
-                entries[place] = {
-                    key: _restore_value(
-                        reads,
-                        f"{place}/{key}",
-                        value,
-                        param,
-                        live.get(key),
-                        uploads and key != "step",
-                    )
-                    for key, value in entries[place].items()
-                }
-    entries = load_tree(entries)
+    param_states = _read_parameter_states(optimizer, state["state"], param_ids, params, replaced)
     groups = [
-        _adapt_group(*pair)
-        for pair in zip(state["param_groups"], optimizer.param_groups, strict=False)
+        _adapt_group(saved, live)
+        for saved, live in zip(state["param_groups"], optimizer.param_groups, strict=False)
     ]
-    optimizer.load_state_dict(
-        state | {"state": entries, "param_groups": groups + state["param_groups"][len(groups) :]}
-    )
-    for place, param in zip(places, params, strict=True):
-        for key, value in entries.get(place, {}).items():
-            now = optimizer.state[param].get(key)
+    groups += state["param_groups"][len(groups) :]  # torch reports it if there are too many
+    optimizer.load_state_dict(state | {"state": param_states, "param_groups": groups})
+
+    # torch has cast the tensors to their parameter's type, which may lose bits. Undo that.
+    for param_id, param in zip(param_ids, params, strict=True):
+        for key, saved in param_states.get(param_id, {}).items():
+            loaded = optimizer.state[param].get(key)
             if (
-                isinstance(value, torch.Tensor)
-                and isinstance(now, torch.Tensor)
-                and now.dtype != value.dtype
+                isinstance(saved, torch.Tensor)
+                and isinstance(loaded, torch.Tensor)
+                and loaded.dtype != saved.dtype
             ):
-                # torch has cast it to the parameter's type, which may lose bits.
-                optimizer.state[param][key] = value.to(now.device)
+                optimizer.state[param][key] = saved.to(loaded.device)
+
+
+def _read_parameter_states(
+    optimizer: torch.optim.Optimizer,
+    saved_states: dict[Any, Any],
+    param_ids: list[Any],
+    params: list[torch.Tensor],
+    replaced: Collection[str],
+) -> Any:
+    """Read the "state" entry of a saved ``state_dict``, into the optimizer's tensors if possible.
+
+    ``param_ids`` has the saved id of each of the ``params``.
+    """
+    # An optimizer with its own way of loading may keep its state on the CPU.
+    keeps_state_on_device = type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict
+    states = dict(saved_states)
+    with ReadBatch() as reads:
+        for index, (param_id, param) in enumerate(zip(param_ids, params, strict=False)):
+            if param_id not in states:
+                continue
+            reusable = {
+                key: value
+                for key, value in optimizer.state.get(param, {}).items()
+                if format_path(("state", index, key)) not in replaced
+            }
+            states[param_id] = {
+                key: _restore_value(
+                    reads,
+                    f"{param_id}/{key}",
+                    saved,
+                    param,
+                    live=reusable.get(key),
+                    upload=keeps_state_on_device and key != "step",
+                )
+                for key, saved in states[param_id].items()
+            }
+    return load_tree(states)
 
 
 def _restore_value(
     reads: ReadBatch, path: str, saved: Any, param: torch.Tensor, live: Any, upload: bool
 ) -> Any:
-    """Return ``live`` if it can take the saved value. torch then has nothing to upload."""
+    """Return one saved value of a parameter's optimizer state. ``reads`` may fill it only later.
+
+    We reuse ``live``, the optimizer's current value, if it fits. torch then has nothing to upload.
+    If there is none, ``upload`` says whether to allocate the new tensor on the parameter's device.
+    """
     target = allocate_tensor(saved, param, upload) if live is None else live
     if read_into(reads, path, saved, target):
         return target
-    if (
-        live is None
-        and isinstance(saved, SavedArray)
-        and saved.spec.kind == "torch"
-        and not saved.shape
-    ):
+    is_scalar_tensor = (
+        isinstance(saved, SavedArray) and saved.spec.kind == "torch" and not saved.shape
+    )
+    if live is None and is_scalar_tensor:
         return reads.new(saved)
     value = fit_layout(path, saved, param)
-    return live if live is not None and write_in_place(live, value) else match_strides(param, value)
+    if live is not None and write_in_place(live, value):
+        return live
+    return match_strides(param, value)
 
 
 def _adapt_group(saved: dict[str, Any], live: dict[str, Any]) -> dict[str, Any]:
-    """Adapt ``capturable``, which only accelerators support, because the state may come from
-    another kind of device.
+    """Return a saved group, with ``capturable`` adapted to the live group.
+
+    Only accelerators support that option, and the state may come from another kind of device.
     """
     if "capturable" not in saved or "capturable" not in live:
         return saved

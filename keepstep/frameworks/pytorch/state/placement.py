@@ -19,26 +19,28 @@ from keepstep.state.saved_arrays import ReadBatch, SavedArray, load_tree
 from keepstep.state.shards import is_subclass_node
 from keepstep.state.tree import MAPPINGS, MAX_DEPTH, SCALARS
 
-# Paths, by the index of their device minus that of the rank's.
+# The paths of the tensors on each accelerator. The key is its index minus that of the rank's own.
 DevicePlacement = dict[int, list[str]]
 
 
 def record_placement(tree: Any, device: torch.device) -> tuple[Any, DevicePlacement]:
-    """Return (the tree with a node for each tensor subclass, where its tensors are).
+    """Return the tree with a node for each tensor subclass, and the devices of its tensors.
 
     ``device`` is the rank's. Raises StateError.
     """
-    places: DevicePlacement = {}
+    placement: DevicePlacement = {}
     tensors = [(path, leaf) for path, leaf in iter_leaves(tree) if isinstance(leaf, torch.Tensor)]
-    for path, tensor in tensors if device != CPU else ():
-        if tensor.device.type == device.type:
-            places.setdefault(tensor.device.index - device.index, []).append(format_path(path))
+    if device != CPU:
+        for path, tensor in tensors:
+            if tensor.device.type == device.type:
+                offset = tensor.device.index - device.index
+                placement.setdefault(offset, []).append(format_path(path))
     if not PLAIN.issuperset(type(tensor) for _, tensor in tensors):
-        # A restore would lack its mesh.
+        # Make no node of a DTensor, because a restore would lack its mesh.
         tree = _map_tree(
             tree, lambda _, leaf: leaf if isinstance(leaf, DTensor) else tensor_to_node(leaf)
         )
-    return tree, places
+    return tree, placement
 
 
 def restore_placement(
@@ -48,53 +50,66 @@ def restore_placement(
     given: Any = None,
     replaced: Collection[str] = (),
 ) -> Any:
-    """Undo ``record_placement``.
+    """Undo ``record_placement``: return the saved tree with each tensor on its former device.
 
-    Without an accelerator, all tensors stay on the CPU. Raises StateError. To save memory, it fills
-    and uses the tensors of the tree ``given``, except for the ``replaced`` ones.
+    Without an accelerator, all tensors stay on the CPU. To save memory, we fill and use the tensors
+    of the script's tree ``given``, except for those at the ``replaced`` paths. Raises StateError.
     """
-    devices: dict[str, torch.device] = {}
-    for offset, paths in places.items() if device != CPU else ():
-        devices |= dict.fromkeys(
-            paths,
-            torch.device(device.type, (device.index + offset) % torch.accelerator.device_count()),
-        )
+    device_by_path: dict[str, torch.device] = {}
+    if device != CPU:
+        for offset, paths in places.items():
+            index = (device.index + offset) % torch.accelerator.device_count()
+            device_by_path |= dict.fromkeys(paths, torch.device(device.type, index))
 
-    def place(path: TreePath, leaf: Any) -> Any:
-        target = devices.get(format_path(path), CPU)
-        value = (
-            fit_layout(format_path(path), leaf, None, target) if is_subclass_node(leaf) else leaf
-        )
+    def restore_leaf(path: TreePath, leaf: Any) -> Any:
+        name = format_path(path)
+        target_device = device_by_path.get(name, CPU)
+        value = fit_layout(name, leaf, None, target_device) if is_subclass_node(leaf) else leaf
         if not isinstance(value, torch.Tensor | SavedArray):
             return value
         live = leaf_at(given, path)
-        may_fill = (not isinstance(live, torch.Tensor) or live.device == target) and format_path(
-            path
-        ) not in replaced
-        if isinstance(value, SavedArray):
-            if may_fill and value.can_fill(live) and live.shape == value.shape:
-                reads.add(value, live)
-                return live
-            if value.spec.kind == "torch" and not (may_fill and isinstance(live, torch.Tensor)):
-                return reads.new(value, target)
-            value = load_tree(value)
-            if not isinstance(value, torch.Tensor):
-                return value
-        if may_fill and isinstance(live, torch.Tensor) and write_in_place(live, value):
-            return live
-        return value if target == CPU or value.device == target else value.to(target)
+        is_on_other_device = isinstance(live, torch.Tensor) and live.device != target_device
+        if is_on_other_device or name in replaced:
+            live = None
+        return _place_array(reads, value, live, target_device)
 
     with ReadBatch() as reads:
-        return _map_tree(tree, place)
+        return _map_tree(tree, restore_leaf)
+
+
+def _place_array(
+    reads: ReadBatch, value: torch.Tensor | SavedArray, live: Any, device: torch.device
+) -> Any:
+    """Return ``value`` in the script's array ``live`` if it fits, or else on ``device``.
+
+    ``live`` is None if there is no array that we may fill.
+    """
+    if isinstance(value, SavedArray):
+        if live is not None and value.can_fill(live) and live.shape == value.shape:
+            reads.add(value, live)
+            return live
+        if value.spec.kind == "torch" and not isinstance(live, torch.Tensor):
+            return reads.new(value, device)
+        loaded = load_tree(value)
+        if not isinstance(loaded, torch.Tensor):  # such as a NumPy array
+            return loaded
+        value = loaded
+    if isinstance(live, torch.Tensor) and write_in_place(live, value):
+        return live
+    return value if device == CPU or value.device == device else value.to(device)
 
 
 def _map_tree(tree: Any, convert: Callable[[TreePath, Any], Any], path: TreePath = ()) -> Any:
+    """Return a copy of the tree with ``convert(path, leaf)`` in place of each leaf.
+
+    The node of a tensor subclass counts as one leaf.
+    """
     kind = type(tree)
     if len(path) > MAX_DEPTH or is_subclass_node(tree):
         return convert(path, tree)
     if kind in MAPPINGS.values():
         return kind({key: _map_tree(item, convert, (*path, key)) for key, item in tree.items()})
-    # Such as a sampler's order, which may be long.
+    # A list of scalars holds no tensor, and may be long, such as a sampler's order.
     if kind in (list, tuple) and SCALARS.issuperset(map(type, tree)):
         return kind(tree)
     if kind in (list, tuple):

@@ -28,7 +28,7 @@ from keepstep.verification.sketch import LeafSelector, ReadingKind, SelectedLeav
 def choose_from_module(module: torch.nn.Module) -> LeafSelector:
     """Choose a few trained weights, and a few frozen weights or buffers."""
     trained = {}
-    others = []
+    untrained_paths = []
     for prefix, owner in unwrap_module(module).named_modules():
         for key, tensor in (*owner._parameters.items(), *owner._buffers.items()):
             if (
@@ -42,42 +42,43 @@ def choose_from_module(module: torch.nn.Module) -> LeafSelector:
             if tensor.requires_grad:
                 trained[path] = tensor
             elif tensor.is_floating_point():
-                others.append(path)
+                untrained_paths.append(path)
     chosen = choose_arrays(trained, ReadingKind.WEIGHT) | dict.fromkeys(
-        pick_evenly(others, MINOR_ARRAYS), ReadingKind.ARRAY
+        pick_evenly(untrained_paths, MINOR_ARRAYS), ReadingKind.ARRAY
     )
     getters = [(f"/{path}", kind, attrgetter(path)) for path, kind in chosen.items()]
 
-    def select(part: Any) -> SelectedLeaves:
+    def select(part: torch.nn.Module) -> SelectedLeaves:
         inner = unwrap_module(part)
         return [(path, kind, get(inner)) for path, kind, get in getters]
 
     return select
 
 
-def choose_from_optimizer(optimizer: Any) -> LeafSelector:
-    """Choose the rates, and the first state of two matrices.
+def choose_from_optimizer(optimizer: torch.optim.Optimizer) -> LeafSelector:
+    """Choose the learning rates, and the first state tensor of two parameters, such as a momentum.
 
-    A momentum shows another batch far more clearly than the weights do.
+    A momentum shows that a step had another batch far more clearly than the weights do.
     """
     groups = enumerate(optimizer.param_groups)
-    params = {
-        (i, j): param
-        for i, group in groups
-        for j, param in enumerate(group["params"])
+    params_with_state = {
+        (group_index, param_index): param
+        for group_index, group in groups
+        for param_index, param in enumerate(group["params"])
         if optimizer.state.get(param)
     }
-    places = [
-        place
-        for place, kind in choose_arrays(params, ReadingKind.ARRAY).items()
+    positions = [
+        position
+        for position, kind in choose_arrays(params_with_state, ReadingKind.ARRAY).items()
         if kind is ReadingKind.ARRAY
     ]
-    if len(places) == MAJOR_ARRAYS:
-        places = places[1:-1]  # a batch touches few rows of an embedding or a head
+    if len(positions) == MAJOR_ARRAYS:
+        # Drop the first and the last, because a batch touches few rows of an embedding or a head.
+        positions = positions[1:-1]
 
-    def select(part: Any) -> SelectedLeaves:
+    def select(part: torch.optim.Optimizer) -> SelectedLeaves:
         yield from _select_rates(part.param_groups)
-        for group, index in places:
+        for group, index in positions:
             for key, value in part.state.get(part.param_groups[group]["params"][index], {}).items():
                 if isinstance(value, torch.Tensor) and value.ndim and value.is_floating_point():
                     yield f"/{key} of parameter {index} in group {group}", ReadingKind.WEIGHT, value
@@ -87,8 +88,11 @@ def choose_from_optimizer(optimizer: Any) -> LeafSelector:
 
 
 def choose_from_engine(engine: DeepSpeedState) -> LeafSelector:
-    def select(_: Any) -> SelectedLeaves:
-        yield from _select_rates(engine.optimizers[1].param_groups)
+    """Choose the learning rates of a DeepSpeed engine, and a few of its master weights."""
+
+    def select(part: Any) -> SelectedLeaves:
+        _, basic_optimizer, *_ = engine.optimizers
+        yield from _select_rates(basic_optimizer.param_groups)
         weights = dict(enumerate(engine.list_updated()))
         for index, kind in choose_arrays(weights, ReadingKind.WEIGHT, MAJOR_ARRAYS).items():
             yield f"/master weights {index}", kind, weights[index]

@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain
 from operator import attrgetter
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, TypeGuard, cast
 
 import torch
 from torch.distributed.tensor import DTensor, Replicate, Shard
@@ -38,24 +38,31 @@ from keepstep.state.shards import (
 )
 from keepstep.state.tree import PackedArrays, StateError
 
-# As a placement: a tensor inside a subclass that is not a box of the whole, such as its scales.
-BLOCKS = "quantized blocks"
-# Of a DTensor, without the calls of its properties.
-_LAYOUT = attrgetter("_spec.mesh", "_spec.placements", "shape")
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+    from torch.distributed.tensor import Placement
+
+# A box is a rectangular part of an array. This extra placement marks a tensor inside a subclass
+# that is not a box of the whole, such as its quantization scales.
+BLOCKS_PLACEMENT = "quantized blocks"
+# Returns a DTensor's mesh, placements and shape, and is faster than its properties.
+_get_layout = attrgetter("_spec.mesh", "_spec.placements", "shape")
 
 
 def refuse_unsharded(name: str, part: Any) -> None:
     """Raise StateError for wrappers whose state only a collective operation can read."""
-    if is_zero_optimizer(part) and not isinstance(
-        getattr(part, "optim", None), torch.optim.Optimizer
-    ):  # with that option, it is functional
+    if not is_zero_optimizer(part):
+        return
+    # With overlap_with_ddp, its local optimizer is a functional one.
+    if not isinstance(getattr(part, "optim", None), torch.optim.Optimizer):
         raise StateError(
             f"restore: {name} has overlap_with_ddp=True, which is not supported. "
             "Leave out this option"
         )
 
 
-def list_parameters(optimizer: Any) -> list[torch.Tensor]:
+def list_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
     """Return the parameters in the order of the optimizer's state_dict."""
     return [param for group in optimizer.param_groups for param in group["params"]]
 
@@ -65,34 +72,38 @@ def tensor_to_node(value: Any) -> Any:
     if type(value) in PLAIN or not isinstance(value, torch.Tensor):
         return value
     if not isinstance(value, DTensor):
-        return flatten_subclass(value, value, lambda inner: inner)
-    local, (shape, names, offset) = value._local_tensor, _describe_layout(*_LAYOUT(value))
+        return flatten_subclass(value, whole=value, convert=lambda inner: inner)
+    local = value._local_tensor
+    shape, placement_names, offset = _describe_layout(*_get_layout(value))
     if type(local) in PLAIN:
-        return make_sharded_node(shape, names, offset, local)
+        return make_sharded_node(shape, placement_names, offset, local)
 
-    def shard(inner: torch.Tensor) -> Any:
-        is_box = inner.shape == local.shape
-        return make_sharded_node(
-            shape, names if is_box else [*names, BLOCKS], offset if is_box else None, inner
-        )
+    # The local shard is itself a subclass, so each tensor inside it becomes a sharded node.
+    def inner_to_node(inner: torch.Tensor) -> Any:
+        if inner.shape == local.shape:
+            return make_sharded_node(shape, placement_names, offset, inner)
+        return make_sharded_node(shape, [*placement_names, BLOCKS_PLACEMENT], None, inner)
 
-    return flatten_subclass(local, value, shard)
+    return flatten_subclass(local, whole=value, convert=inner_to_node)
 
 
 @lru_cache(maxsize=65536)
 def _describe_layout(
-    mesh: Any, placements: tuple[Any, ...], shape: torch.Size
+    mesh: DeviceMesh, placements: tuple[Placement, ...], shape: torch.Size
 ) -> tuple[Sequence[int], Sequence[str], Sequence[int] | None]:
-    """Return (shape, placements, offset).
+    """Return a DTensor's shape, the names of its placements, and the offset of this rank's shard.
 
-    It remembers them, because each snapshot asks for thousands of tensors.
+    The offset is None if the shard is not a box. The cache matters, because each snapshot asks for
+    thousands of tensors.
     """
     if any(placement.is_partial() for placement in placements):
         raise StateError(
             f"a DTensor with placements {placements} holds partial sums, which cannot be saved. "
             "Call redistribute on it first"
         )
-    offset = _box(tuple(shape), mesh, placements).offset if _is_box(placements) else None
+    offset = (
+        _compute_local_box(tuple(shape), mesh, placements).offset if _is_box(placements) else None
+    )
     return shape, [str(placement) for placement in placements], offset
 
 
@@ -100,58 +111,51 @@ def module_nodes(state: dict[str, Any]) -> Any:
     """Convert the tensors in a module's ``state_dict`` with ``tensor_to_node``."""
     return _pack_lazily(
         state,
-        list(state),
-        list(state.values()),
-        lambda: {key: tensor_to_node(value) for key, value in state.items()},
+        keys=list(state),
+        values=list(state.values()),
+        convert=lambda: {key: tensor_to_node(value) for key, value in state.items()},
     )
 
 
 def optimizer_nodes(state: dict[str, Any]) -> dict[str, Any]:
     """Convert the tensors in an optimizer's ``state_dict`` with ``tensor_to_node``."""
-    entries = {
-        place: entry for place, entry in state.get("state", {}).items() if isinstance(entry, dict)
+    param_states = {
+        param_id: entry
+        for param_id, entry in state.get("state", {}).items()
+        if isinstance(entry, dict)
     }
-    if not entries:
+    if not param_states:
         return state
 
     def convert() -> Any:
         return state["state"] | {
-            place: {key: tensor_to_node(value) for key, value in entry.items()}
-            for place, entry in entries.items()
+            param_id: {key: tensor_to_node(value) for key, value in entry.items()}
+            for param_id, entry in param_states.items()
         }
 
-    keys = (
-        (list(entries), list(map(list, entries.values())))
-        if len(entries) == len(state["state"])
-        else None
-    )
-    return state | {
-        "state": _pack_lazily(
-            state["state"],
-            keys,
-            list(chain.from_iterable(map(dict.values, entries.values()))),
-            convert,
-        )
-    }
+    keys = None
+    if len(param_states) == len(state["state"]):  # only then do the keys tell the whole structure
+        keys = (list(param_states), list(map(list, param_states.values())))
+    values = list(chain.from_iterable(map(dict.values, param_states.values())))
+    return state | {"state": _pack_lazily(state["state"], keys, values, convert)}
 
 
 def _pack_lazily(
     tree: Any, keys: Any, values: list[Any], convert: Callable[[], dict[Any, Any]]
 ) -> Any:
-    """Return ``tree`` if none of its ``values`` needs a node.
+    """Return ``tree`` with nodes for its tensor subclasses, or a stand-in that builds it on demand.
 
-    Else ``convert`` it, but only on demand if ``keys`` tell its structure.
+    ``values`` are the tree's leaves, and ``convert`` builds the tree with nodes. ``keys`` identify
+    its structure. Without them, or with subclasses other than DTensor, we must convert at once.
     """
-    if not any(issubclass(kind, torch.Tensor) for kind in set(map(type, values)) - PLAIN):
+    other_types = set(map(type, values)) - PLAIN
+    if not any(issubclass(kind, torch.Tensor) for kind in other_types):
         return tree
-    arrays = [value._local_tensor if type(value) is DTensor else value for value in values]
-    if keys is None or not PLAIN.issuperset(map(type, arrays)):
+    local_values = [value._local_tensor if type(value) is DTensor else value for value in values]
+    if keys is None or not PLAIN.issuperset(map(type, local_values)):
         return convert()
-    return PackedArrays(
-        arrays,
-        (keys, [_LAYOUT(value) if type(value) is DTensor else None for value in values]),
-        convert,
-    )
+    layouts = [_get_layout(value) if type(value) is DTensor else None for value in values]
+    return PackedArrays(local_values, (keys, layouts), convert)
 
 
 def fit_module(state: Mapping[str, Any], live: Mapping[str, Any]) -> dict[str, Any]:
@@ -170,65 +174,60 @@ def read_into(reads: ReadBatch, path: str, value: Any, live: Any) -> bool:
 
     Return False if they need ``fit_layout``. Raises StateError naming the tensor.
     """
-    node = (
-        make_sharded_node(value.shape, [], (0,) * value.ndim, value)
-        if isinstance(value, SavedArray)
-        else value
-    )
-    if (
-        not is_sharded_node(node)
-        or not isinstance(live, torch.Tensor)
-        or is_lazy(live)
-        or list(live.shape) != node[SHARDED]
-    ):
+    node = _make_single_shard_node(value) if isinstance(value, SavedArray) else value
+    if not is_sharded_node(node) or not isinstance(live, torch.Tensor):
         return False
-    local = live
-    wanted = whole_box(live.shape)
+    if is_lazy(live) or list(live.shape) != node[SHARDED]:
+        return False
     if isinstance(live, DTensor):
         if not _is_box(live.placements):
             return False
         local = live._local_tensor
-        wanted = _box(tuple(live.shape), live.device_mesh, tuple(live.placements))
-    offset, piece = node["pieces"][0]
-    if (
-        offset is None
-        or not (isinstance(piece, SavedArray) and piece.can_fill(local))
-        or local.shape != wanted.shape
-    ):
+        local_box = _compute_local_box(tuple(live.shape), live.device_mesh, tuple(live.placements))
+    else:
+        local = live
+        local_box = whole_box(live.shape)
+    offset, first_piece = node["pieces"][0]
+    if offset is None:  # the saved shards are not boxes
+        return False
+    can_fill = isinstance(first_piece, SavedArray) and first_piece.can_fill(local)
+    if not can_fill or local.shape != local_box.shape:
         return False
     try:
-        read_box(reads, node, wanted, local.detach())
+        read_box(reads, node, local_box, local.detach())
     except StateError as error:
         raise StateError(f"{path}: {error}") from error
     return True
 
 
-def allocate_tensor(value: Any, param: torch.Tensor, upload: bool) -> torch.Tensor | None:
-    """Return an empty tensor for ``value`` with the layout of ``param``, or None if that does not
-    suit it.
+def _make_single_shard_node(array: SavedArray | torch.Tensor) -> dict[str, Any]:
+    """Return a sharded node whose only piece is the whole array."""
+    return make_sharded_node(array.shape, [], (0,) * array.ndim, array)
 
-    Unless it is a shard, it is on the CPU without ``upload``, or if it has another type, because
-    torch would then make a second one.
+
+def _get_first_piece(node: dict[str, Any]) -> Any:
+    """Return the array of a sharded node's first piece, without its offset."""
+    _, array = node["pieces"][0]
+    return array
+
+
+def allocate_tensor(value: Any, param: torch.Tensor, upload: bool) -> torch.Tensor | None:
+    """Return an empty tensor with the layout of ``param``, into which ``value`` can be read.
+
+    Return None unless ``value`` is a saved tensor, or its shards, with the parameter's shape.
+    ``upload`` asks for the parameter's device instead of the CPU. A DTensor is always there.
     """
-    piece, shape = (
-        (value["pieces"][0][1], value[SHARDED])
-        if is_sharded_node(value)
-        else (value, getattr(value, "shape", ()))
-    )
-    if (
-        is_lazy(param)
-        or not isinstance(piece, SavedArray)
-        or piece.spec.kind != "torch"
-        or not shape
-        or tuple(shape) != param.shape
-    ):
+    if is_sharded_node(value):
+        piece, shape = _get_first_piece(value), value[SHARDED]
+    else:
+        piece, shape = value, getattr(value, "shape", ())
+    is_saved_tensor = isinstance(piece, SavedArray) and piece.spec.kind == "torch"
+    if is_lazy(param) or not is_saved_tensor or not shape or tuple(shape) != param.shape:
         return None
     if type(param) in PLAIN:
-        return torch.empty_like(
-            param,
-            dtype=piece.dtype,
-            device=param.device if upload and piece.dtype == param.dtype else "cpu",
-        )
+        # torch casts a tensor of another type, which would make a second one on the device.
+        device = param.device if upload and piece.dtype == param.dtype else "cpu"
+        return torch.empty_like(param, dtype=piece.dtype, device=device)
     if not isinstance(param, DTensor):
         return None
     local = torch.empty(param._local_tensor.shape, dtype=piece.dtype, device=param.device)
@@ -252,14 +251,16 @@ def fit_layout(path: str, value: Any, live: Any, device: torch.device | None = N
             if isinstance(value, SavedArray)
             else isinstance(value, torch.Tensor)
         )
-        if (
-            not isinstance(live, DTensor)
-            or not is_tensor
-            or tuple(value.shape) != live.shape
-            or not value.ndim
-        ):
+        # A tensor that was saved whole must be split if the live one is sharded.
+        must_split = (
+            isinstance(live, DTensor)
+            and is_tensor
+            and tuple(value.shape) == live.shape
+            and value.ndim
+        )
+        if not must_split:
             return load_tree(value)
-        value = make_sharded_node(value.shape, [], (0,) * value.ndim, value)
+        value = _make_single_shard_node(value)
     try:
         return _convert_node(value, live, device or live.device)
     except StateError as error:
@@ -281,29 +282,28 @@ def match_strides(param: torch.Tensor, value: Any) -> Any:
     return torch.empty_like(param, dtype=value.dtype, device=value.device).copy_(value)
 
 
-def _convert_node(node: dict[str, Any], live: Any, device: torch.device) -> Any:
+def _convert_node(node: dict[str, Any], live: Any, device: torch.device) -> torch.Tensor:
+    """Build the tensor of a sharded or a subclass node. It is a DTensor if ``live`` is one."""
     if is_subclass_node(node):
         allow_settings(live)
     shape = torch.Size(node["shape"] if is_subclass_node(node) else node[SHARDED])
     if not isinstance(live, DTensor):
-        return (
-            _read_local_shard(node, whole_box(shape), (), device)
-            if is_subclass_node(node)
-            else _assemble_box(node, whole_box(shape), torch.device("cpu"))
-        )
-    # State with another shape than its parameter, such as factors, keeps its placements.
-    placements = (
-        tuple(live.placements)
-        if shape == live.shape
-        else _parse_placements(node.get("placements", ()), live.device_mesh.ndim)
+        if is_subclass_node(node):
+            return _read_local_shard(node, whole_box(shape), placements=(), device=device)
+        return _assemble_box(node, whole_box(shape), torch.device("cpu"))
+    if shape == live.shape:
+        placements = tuple(live.placements)
+        stride = live.stride()
+    else:
+        # State with another shape than its parameter, such as factors, keeps its placements.
+        placements = _parse_placements(node.get("placements", ()), live.device_mesh.ndim)
+        stride = torch.empty(shape, device="meta").stride()
+    box = (
+        _compute_local_box(tuple(shape), live.device_mesh, placements)
+        if _is_box(placements)
+        else None
     )
-    local = _read_local_shard(
-        node,
-        _box(tuple(shape), live.device_mesh, placements) if _is_box(placements) else None,
-        placements,
-        device,
-    )
-    stride = live.stride() if shape == live.shape else torch.empty(shape, device="meta").stride()
+    local = _read_local_shard(node, box, placements, device)
     return DTensor.from_local(
         local, live.device_mesh, placements, run_check=False, shape=shape, stride=tuple(stride)
     )
@@ -311,121 +311,135 @@ def _convert_node(node: dict[str, Any], live: Any, device: torch.device) -> Any:
 
 def _read_local_shard(
     node: Any,
-    wanted: ShardBox | None,
-    placements: Sequence[Any],
+    box: ShardBox | None,
+    placements: Sequence[Placement],
     device: torch.device,
-    shape: Sequence[int] = (),
+    outer_shape: Sequence[int] = (),
 ) -> torch.Tensor:
-    """Return this rank's part of a node.
+    """Return this rank's part of a subclass node, of a sharded node, or of a whole array.
 
-    ``wanted`` is None if that is not a box. ``shape`` is that of the subclass around the node.
+    ``box`` is that part, or None if the ``placements`` do not give a box. ``outer_shape`` is the
+    shape of the subclass around the node, if there is one.
     """
     if is_subclass_node(node):
         inner = {
-            name: _read_local_shard(each, wanted, placements, device, node["shape"])
-            for name, each in node["inner"].items()
+            name: _read_local_shard(inner_node, box, placements, device, node["shape"])
+            for name, inner_node in node["inner"].items()
         }
-        is_whole = bool(shape) and shape != node["shape"]  # such as the scales of an outer subclass
-        local_shape = wanted.shape if wanted else max(inner.values(), key=torch.numel).shape
-        return unflatten_subclass(node, inner, node["shape"] if is_whole else local_shape)
-    if not is_sharded_node(node):
+        if outer_shape and outer_shape != node["shape"]:
+            local_shape = node["shape"]  # it stays whole, like the scales of an outer subclass
+        elif box:
+            local_shape = box.shape
+        else:
+            local_shape = max(inner.values(), key=torch.numel).shape
+        return unflatten_subclass(node, inner, local_shape)
+    if not is_sharded_node(node):  # a whole array inside a subclass
         if not placements:
             return cast(torch.Tensor, load_tree(node).to(device))
-        if list(node.shape) != shape:
+        if list(node.shape) != outer_shape:
             raise StateError(
                 "it is a tensor subclass that was saved without shards, and cannot be split. "
                 "Use the old layout"
             )
-        node = make_sharded_node(shape, [], (0,) * len(shape), node)
-    if BLOCKS in node["placements"]:
-        return _only_piece(node, [*placements, BLOCKS]).to(device)
-    return (
-        _assemble_box(node, wanted, device) if wanted else _only_piece(node, placements).to(device)
-    )
+        node = make_sharded_node(outer_shape, [], (0,) * len(outer_shape), node)
+    if BLOCKS_PLACEMENT in node["placements"]:
+        return _load_unchanged_piece(node, [*placements, BLOCKS_PLACEMENT]).to(device)
+    if box:
+        return _assemble_box(node, box, device)
+    return _load_unchanged_piece(node, placements).to(device)
 
 
-def _assemble_box(node: dict[str, Any], wanted: ShardBox, device: torch.device) -> torch.Tensor:
-    out = torch.empty(wanted.shape, dtype=node["pieces"][0][1].dtype, device=device)
+def _assemble_box(node: dict[str, Any], box: ShardBox, device: torch.device) -> torch.Tensor:
+    """Return a new tensor with one box of a sharded array, read from the pieces that overlap it."""
+    tensor = torch.empty(box.shape, dtype=_get_first_piece(node).dtype, device=device)
     with ReadBatch() as reads:
-        read_box(reads, node, wanted, out)
-    return out
+        read_box(reads, node, box, tensor)
+    return tensor
 
 
-def _only_piece(node: dict[str, Any], placements: Sequence[Any]) -> torch.Tensor:
-    if len(node["pieces"]) != 1 or node["placements"] != [
-        str(placement) for placement in placements
-    ]:
+def _load_unchanged_piece(
+    node: dict[str, Any], placements: Sequence[Placement | str]
+) -> torch.Tensor:
+    """Return a shard that we cannot reshard. Raises StateError unless its layout is the same."""
+    placement_names = [str(placement) for placement in placements]
+    if len(node["pieces"]) != 1 or node["placements"] != placement_names:
         raise StateError(
             f"cannot convert {' x '.join(node['placements'])} to "
-            f"{' x '.join(map(str, placements))}; use the old layout"
+            f"{' x '.join(placement_names)}; use the old layout"
         )
-    piece: torch.Tensor = load_tree(node["pieces"][0][1])
+    piece: torch.Tensor = load_tree(_get_first_piece(node))
     return piece
 
 
-def _is_box(placements: Sequence[Any]) -> bool:
+def _is_box(placements: Sequence[Placement]) -> bool:
+    """Return whether these placements give each rank one rectangular part of the array."""
     return all(type(placement) in (Shard, Replicate) for placement in placements)
 
 
 @lru_cache(maxsize=65536)
-def _box(shape: tuple[int, ...], mesh: Any, placements: tuple[Any, ...]) -> ShardBox:
-    """Return this rank's part.
+def _compute_local_box(
+    shape: tuple[int, ...], mesh: DeviceMesh, placements: tuple[Placement, ...]
+) -> ShardBox:
+    """Return the offset and the shape of this rank's shard of an array with ``shape``.
 
     ``Shard`` splits like ``torch.chunk``, and an empty part begins at the end of its dimension.
     """
     coordinate = mesh.get_coordinate()
     if coordinate is None:  # the rank is not in the mesh
         return ShardBox((), (0,))
-    local = list(shape)
+    local_shape = list(shape)
     offset = [0] * len(shape)
-    for placement, index, ranks in zip(placements, coordinate, mesh.shape, strict=True):
+    for placement, index, rank_count in zip(placements, coordinate, mesh.shape, strict=True):
         if isinstance(placement, Shard):
             dim = placement.dim
-            chunk = -(-local[dim] // ranks)
-            local[dim] = max(0, min(chunk, local[dim] - index * chunk))
-            offset[dim] = offset[dim] + index * chunk if local[dim] else shape[dim]
-    return ShardBox(tuple(offset), tuple(local))
+            chunk_size = -(-local_shape[dim] // rank_count)  # rounded up
+            local_shape[dim] = max(0, min(chunk_size, local_shape[dim] - index * chunk_size))
+            offset[dim] = offset[dim] + index * chunk_size if local_shape[dim] else shape[dim]
+    return ShardBox(tuple(offset), tuple(local_shape))
 
 
-def _parse_placements(names: Sequence[str], dimensions: int) -> tuple[Any, ...]:
-    found = [re.fullmatch(r"S\((\d+)\)|R", name) for name in names]
-    if len(found) != dimensions or None in found:
+def _parse_placements(names: Sequence[str], dimensions: int) -> tuple[Placement, ...]:
+    """Turn saved names such as "S(0)" and "R" into placements. Raises StateError for others."""
+    matches = [re.fullmatch(r"S\((\d+)\)|R", name) for name in names]
+    if len(matches) != dimensions or None in matches:
         raise StateError(
             f"it was saved as {' x '.join(names)}, which does not fit a device mesh with "
             f"{dimensions} dimensions"
         )
-    return tuple(Shard(int(match[1])) if match and match[1] else Replicate() for match in found)
+    return tuple(Shard(int(match[1])) if match and match[1] else Replicate() for match in matches)
 
 
-def is_zero_optimizer(part: Any) -> bool:
+def is_zero_optimizer(part: Any) -> TypeGuard[ZeroRedundancyOptimizer]:
     module = sys.modules.get("torch.distributed.optim.zero_redundancy_optimizer")
     return module is not None and isinstance(part, module.ZeroRedundancyOptimizer)
 
 
-def _index_parameters(zero: Any) -> dict[torch.Tensor, int]:
+def _index_parameters(zero: ZeroRedundancyOptimizer) -> dict[torch.Tensor, int]:
     return {param: index for index, param in enumerate(list_parameters(zero))}
 
 
-def capture_zero_state(zero: Any) -> dict[str, Any]:
-    """Return this rank's part: the state of its own parameters by their index among all, and the
-    settings of the groups.
+def capture_zero_state(zero: ZeroRedundancyOptimizer) -> dict[str, Any]:
+    """Return this rank's part of the optimizer's state, without a collective.
+
+    It has the state of the rank's own parameters by their index among all, and the groups'
+    settings.
     """
-    place = _index_parameters(zero)
+    index_by_param = _index_parameters(zero)
     groups = [
         {key: value for key, value in group.items() if key != "params"}
         for group in zero.param_groups
     ]
-    entries = {
-        place[param]: {key: tensor_to_node(value) for key, value in entry.items()}
+    param_states = {
+        index_by_param[param]: {key: tensor_to_node(value) for key, value in entry.items()}
         for param, entry in zero.optim.state.items()
     }
-    return {"state": {SCATTERED: entries}, "param_groups": groups}
+    return {"state": {SCATTERED: param_states}, "param_groups": groups}
 
 
-def localize_zero_state(zero: Any, state: dict[str, Any]) -> dict[str, Any]:
-    """Restore the settings of the groups.
+def localize_zero_state(zero: ZeroRedundancyOptimizer, state: dict[str, Any]) -> dict[str, Any]:
+    """Return a ``state_dict`` for the local optimizer, with the parameters that this rank has now.
 
-    Return the state for its local optimizer, with the parameters that this rank has now.
+    It also restores the settings of the groups.
     """
     if len(state["param_groups"]) != len(zero.param_groups):
         raise StateError(
@@ -437,10 +451,12 @@ def localize_zero_state(zero: Any, state: dict[str, Any]) -> dict[str, Any]:
     ):
         group.update(saved)
         local_group.update({key: value for key, value in group.items() if key != "params"})
-    place = _index_parameters(zero)
-    held = state["state"][SCATTERED]
-    known = [(i, place[param]) for i, param in enumerate(list_parameters(zero.optim))]
-    local: dict[str, Any] = zero.optim.state_dict() | {
-        "state": {i: held[number] for i, number in known if number in held}
+    index_by_param = _index_parameters(zero)
+    saved_states = state["state"][SCATTERED]  # by the index among all parameters
+    local_states = {
+        local_index: saved_states[index_by_param[param]]
+        for local_index, param in enumerate(list_parameters(zero.optim))
+        if index_by_param[param] in saved_states
     }
-    return local
+    local_state_dict: dict[str, Any] = zero.optim.state_dict() | {"state": local_states}
+    return local_state_dict

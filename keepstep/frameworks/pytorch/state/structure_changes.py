@@ -20,22 +20,22 @@ PartStructure = dict[str, dict[str, Any]]  # part -> item -> its size, or None i
 
 
 class RequiresGradTracker:
-    """Parameters whose ``requires_grad`` changed since ``run.restore``."""
+    """Saves and restores ``requires_grad`` of the parameters whose flag has changed in training."""
 
     def __init__(
         self, parts: Mapping[str, Any], earlier: RequiresGradTracker | None = None
     ) -> None:
-        """``earlier`` has the original values from before other parts were passed to
-        ``run.step``.
+        """Remember each parameter's flag as (name, parameter, flag), by the name of its part.
+
+        If ``run.step`` has replaced parts, ``earlier`` is the previous tracker, and its flags stay.
         """
-        known = {
-            id(param): before
-            for initial in (earlier._initial if earlier else {}).values()
-            for _, param, before in initial
-        }
-        self._initial: dict[str, list[tuple[str, torch.nn.Parameter, bool]]] = {
+        earlier_flags: dict[int, bool] = {}
+        if earlier:
+            for flags in earlier._initial_flags.values():
+                earlier_flags.update((id(param), flag) for _, param, flag in flags)
+        self._initial_flags: dict[str, list[tuple[str, torch.nn.Parameter, bool]]] = {
             name: [
-                (key, param, known.get(id(param), param.requires_grad))
+                (key, param, earlier_flags.get(id(param), param.requires_grad))
                 for key, param in unwrap_module(part).named_parameters()
             ]
             for name, part in parts.items()
@@ -43,28 +43,30 @@ class RequiresGradTracker:
         }
 
     def parameters(self) -> list[torch.nn.Parameter]:
-        """Return all that the modules had at first, frozen or not."""
-        return [param for initial in self._initial.values() for _, param, _ in initial]
+        """Return all parameters that the modules had at first, frozen or not."""
+        return [param for initial in self._initial_flags.values() for _, param, _ in initial]
 
     def state(self) -> dict[str, dict[str, bool]]:
+        """Return the flags that differ from the initial ones, by part and parameter."""
         changed = {
             name: {
                 key: param.requires_grad
-                for key, param, before in initial
-                if param.requires_grad is not before
+                for key, param, initial_flag in initial
+                if param.requires_grad is not initial_flag
             }
-            for name, initial in self._initial.items()
+            for name, initial in self._initial_flags.items()
         }
-        return {name: found for name, found in changed.items() if found}
+        return {name: flags for name, flags in changed.items() if flags}
 
     def apply(self, saved: Mapping[str, Mapping[str, bool]]) -> None:
         for name, changed in saved.items():
-            for key, param, _ in self._initial.get(name, ()):
+            for key, param, _ in self._initial_flags.get(name, ()):
                 if key in changed:
                     param.requires_grad_(changed[key])
 
 
 def module_structure(state: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the shape of each entry of a ``state_dict``. That of a lazy weight is None."""
     return {
         key: None if is_lazy(value) else tuple(getattr(value, "shape", ()))
         for key, value in state.items()

@@ -40,11 +40,10 @@ PLAIN = frozenset({torch.Tensor, torch.nn.Parameter})
 def flatten_subclass(
     tensor: Any, whole: torch.Tensor, convert: Callable[[torch.Tensor], Any]
 ) -> Any:
-    """Return a node for a subclass, with ``convert`` of each tensor inside.
+    """Return a node for a tensor subclass, with ``convert`` applied to each plain tensor inside.
 
-    Return ``convert(tensor)`` for any other tensor.
-
-    ``whole`` is the DTensor of which it is a shard, or else the tensor itself. Raises StateError.
+    For a plain tensor, return ``convert(tensor)``. ``whole`` is the DTensor of which the tensor is
+    a shard, or else the tensor itself. Raises StateError.
     """
     if isinstance(tensor, AsyncCollectiveTensor):
         tensor = tensor.wait()
@@ -54,40 +53,40 @@ def flatten_subclass(
     kind = type(tensor)
     (names, settings) = tensor.__tensor_flatten__()
     try:
-        others = [name for name in names if name not in inner]
-        if others:
-            raise UnsavableValueError(getattr(tensor, others[0]))
-        saved = _save_settings(tensor, settings)
+        non_tensor_names = [name for name in names if name not in inner]
+        if non_tensor_names:
+            raise UnsavableValueError(getattr(tensor, non_tensor_names[0]))
+        saved_settings = _save_settings(tensor, settings)
     except UnsavableValueError as error:
-        found = error.value if isinstance(error.value, type) else type(error.value)
+        bad_type = error.value if isinstance(error.value, type) else type(error.value)
         raise StateError(
             f"a {kind.__module__}.{kind.__qualname__} cannot be saved, "
-            f"because its __tensor_flatten__ returns a {found.__qualname__}. "
+            f"because its __tensor_flatten__ returns a {bad_type.__qualname__}. "
             "Return only numbers, strings, data types, enums, "
             "and containers or dataclasses of those"
         ) from None
-    nodes = {
-        name: flatten_subclass(each, whole if each.shape == tensor.shape else each, convert)
-        for name, each in inner.items()
-    }
-    form = {
-        "shape": list(whole.shape),
-        "stride": list(whole.stride()),
-        "dtype": str(tensor.dtype).removeprefix("torch."),
+    inner_nodes = {
+        name: flatten_subclass(
+            inner_tensor, whole if inner_tensor.shape == tensor.shape else inner_tensor, convert
+        )
+        for name, inner_tensor in inner.items()
     }
     return {
         SUBCLASS: [kind.__module__, kind.__qualname__],
-        **form,
-        "settings": saved,
-        "inner": nodes,
+        "shape": list(whole.shape),
+        "stride": list(whole.stride()),
+        "dtype": str(tensor.dtype).removeprefix("torch."),
+        "settings": saved_settings,
+        "inner": inner_nodes,
     }
 
 
-def _save_settings(tensor: Any, settings: Any) -> ValueNode:
+def _save_settings(tensor: torch.Tensor, settings: Any) -> ValueNode:
+    """Return a node for the context that the tensor's ``__tensor_flatten__`` has returned."""
     kind: type = type(tensor)
     try:
         return ValueSaver(KnownObjects({}), _allowlist_of(kind)).save(settings, "")
-    except DisallowedValueError:  # only then, because it is slow
+    except DisallowedValueError:  # extend the allowlist only if needed, because that is slow
         allow_settings(tensor)
         return ValueSaver(KnownObjects({}), _allowlist_of(kind)).save(settings, "")
 
@@ -99,7 +98,9 @@ def allow_settings(tensor: Any) -> None:
     kind: type = type(tensor)
     inner = inner_tensors(tensor)
     if inner and not isinstance_by_name(tensor, "torch.distributed.tensor.DTensor"):
-        WatchFactory(KnownObjects({}), _allowlist_of(kind)).watch(tensor.__tensor_flatten__()[1])
+        _, settings = tensor.__tensor_flatten__()
+        # We need only the side effect: watching a value adds its types to the allowlist.
+        WatchFactory(KnownObjects({}), _allowlist_of(kind)).watch(settings)
     for each in inner.values():
         allow_settings(each)
 
@@ -126,7 +127,8 @@ def unflatten_subclass(
             KnownObjects({}), _allowlist_of(kind), FolderRelocation(current_folders())
         ).load(load_tree(node["settings"]), "")
     except LOAD_ERRORS as error:
-        missing = node[SUBCLASS][0] if node[SUBCLASS][0] not in sys.modules else error
+        module_name = node[SUBCLASS][0]
+        missing = module_name if module_name not in sys.modules else error
         raise StateError(
             f"it was saved as a {name}, which needs {missing}. Import that before run.restore"
         ) from error
@@ -135,12 +137,12 @@ def unflatten_subclass(
         if list(shape) == node["shape"]
         else torch.empty(tuple(shape), device="meta").stride()
     )
-    made: torch.Tensor = kind.__tensor_unflatten__(
+    tensor: torch.Tensor = kind.__tensor_unflatten__(
         inner, settings, torch.Size(shape), tuple(stride)
     )
-    if made.shape != tuple(shape):
+    if tensor.shape != tuple(shape):
         raise StateError(f"a {name} works only with the number of ranks that saved it")
-    return made
+    return tensor
 
 
 class _SettingsAllowlist(RestoreAllowlist):
@@ -160,7 +162,8 @@ class _SettingsAllowlist(RestoreAllowlist):
 
 @cache
 def _allowlist_of(kind: type) -> RestoreAllowlist:
-    # torch has classes that compile and run code.
+    """Return what the saved settings of this tensor class may name."""
+    # Trust the class's own package, unless that is torch: it has classes that compile and run code.
     allowlist = _SettingsAllowlist({package_of(kind)} - {"torch"})
     allowlist.add_type(kind)
     return allowlist

@@ -9,27 +9,28 @@ from typing import Any
 from weakref import WeakSet
 
 import torch.distributed as dist
+from torch import Tensor
 from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 from torch.nn import Module
 
 from keepstep.patches.pytorch import FULLY_SHARD
 
-_read: WeakSet[Any] = WeakSet()  # modules of fully_shard whose state a snapshot reads
+_modules_to_reshard: WeakSet[FSDPModule] = WeakSet()  # those whose state a snapshot reads
 
 
-def reshard_at_each_step(model: Any) -> None:
-    """Register a model so that its gathered weights are freed at each step.
-
-    Call it for each model that a snapshot may read.
+def reshard_at_each_step(model: Module) -> None:
+    """Register a model that a snapshot may read, so that each step frees its gathered weights.
 
     Reading frees the weights that an evaluation has left gathered. If only some ranks took that
     snapshot, only they would gather again.
     """
     check_fully_shard(model)
-    _read.update(module for module in model.modules() if isinstance(module, FSDPModule))
+    _modules_to_reshard.update(
+        module for module in model.modules() if isinstance(module, FSDPModule)
+    )
 
 
-def check_fully_shard(model: Any) -> None:
+def check_fully_shard(model: Module) -> None:
     """Raise PatchMismatch if the model uses a version of fully_shard that we cannot read."""
     modules = [module for module in model.modules() if isinstance(module, FSDPModule)]
     for module in modules:
@@ -43,19 +44,21 @@ def check_fully_shard(model: Any) -> None:
 
 
 def reshard_models() -> None:
-    """Free the gathered weights of those models, without a collective."""
-    for module in _read:
+    """Free the gathered weights of all registered models, without a collective."""
+    for module in _modules_to_reshard:
         module.reshard()
 
 
-def fsdp_groups(modules: Iterable[Any]) -> Iterator[Any]:
+def fsdp_groups(modules: Iterable[Module]) -> Iterator[Any]:
     """Yield the groups of parameters that fully_shard has made in these modules."""
-    for state in (module._get_fsdp_state() for module in modules if isinstance(module, FSDPModule)):
-        yield from filter(
-            None,
-            getattr(state, "_fsdp_param_groups", None)
-            or [getattr(state, "_fsdp_param_group", None)],
-        )
+    for module in modules:
+        if not isinstance(module, FSDPModule):
+            continue
+        state = module._get_fsdp_state()
+        groups = getattr(state, "_fsdp_param_groups", None)
+        if not groups:  # older versions have at most one group
+            groups = [getattr(state, "_fsdp_param_group", None)]
+        yield from filter(None, groups)
 
 
 def is_sharded_over_all(parts: dict[str, Any]) -> bool:
@@ -69,27 +72,27 @@ def is_sharded_over_all(parts: dict[str, Any]) -> bool:
     meshes = (
         getattr(getattr(group, "mesh_info", None), "mesh", None) for group in fsdp_groups(modules)
     )
-    sizes = {mesh.size() for mesh in meshes if mesh is not None}
-    for wrapper in (module for module in modules if isinstance(module, FullyShardedDataParallel)):
-        sizes.add(
-            wrapper.world_size
-            * (group.size() if (group := vars(wrapper).get("_inter_node_pg")) else 1)
-        )
-    return bool(sizes) and dist.get_world_size() in sizes
+    rank_counts = {mesh.size() for mesh in meshes if mesh is not None}
+    for module in modules:
+        if isinstance(module, FullyShardedDataParallel):
+            replica_group = vars(module).get("_inter_node_pg")  # with hybrid sharding
+            replicas = replica_group.size() if replica_group else 1
+            rank_counts.add(module.world_size * replicas)
+    return bool(rank_counts) and dist.get_world_size() in rank_counts
 
 
-def find_unreduced_params(modules: Sequence[Any]) -> Iterator[Any]:
+def find_unreduced_params(modules: Sequence[Module]) -> Iterator[Tensor]:
     """Yield the parameters with an unreduced gradient, as an optimizer knows them.
 
     Raises StateError. We look at the gradients, because a context manager like ``no_sync`` has
     reset its switch by the time of ``run.step``.
     """
-    for flat in (
-        each._handle.flat_param
-        for each in modules
-        if isinstance(each, FullyShardedDataParallel) and each._handle
-    ):
+    for module in modules:
+        if not isinstance(module, FullyShardedDataParallel) or not module._handle:
+            continue
+        flat: Any = module._handle.flat_param
         shard = getattr(flat, "_local_shard", flat)  # the first forward pass sets it
+        # A reduced gradient would have the shape and the type of the shard.
         if flat.grad is not None and (flat.grad.shape, flat.grad.dtype) != (
             shard.shape,
             shard.dtype,
@@ -97,10 +100,8 @@ def find_unreduced_params(modules: Sequence[Any]) -> Iterator[Any]:
             yield from flat._params or [flat]
     for group in fsdp_groups(modules):
         for param in group.fsdp_params:
-            # The first forward pass sets it.
-            whole = param.unsharded_param.grad if hasattr(param, "unsharded_param") else None
-            if any(
-                each is not None
-                for each in (whole, param.unsharded_accumulated_grad, group._partial_reduce_output)
-            ):
+            # The first forward pass sets ``unsharded_param``.
+            whole_grad = param.unsharded_param.grad if hasattr(param, "unsharded_param") else None
+            unreduced = (whole_grad, param.unsharded_accumulated_grad, group._partial_reduce_output)
+            if any(gradient is not None for gradient in unreduced):
                 yield param.sharded_param

@@ -21,7 +21,10 @@ from keepstep.patches.pytorch import BACKGROUND_COPIES
 
 
 def announce_updates(gate: CopyGate) -> contextlib.ExitStack | None:
-    """Install hooks that call ``gate`` before tensors change. See ``FrameworkAdapter.announce``."""
+    """Install hooks that call ``gate`` before tensors change. Close the result to remove them.
+
+    Return None if they do not fit this version of torch. See ``FrameworkAdapter.announce``.
+    """
     with contextlib.ExitStack() as hooks:
         BACKGROUND_COPIES.attempt(
             lambda: [hooks.enter_context(hook) for hook in _install_hooks(gate)]
@@ -33,39 +36,48 @@ def _install_hooks(gate: CopyGate) -> Iterator[Any]:
     """Install the hooks one by one, and yield a context that removes each."""
     BACKGROUND_COPIES.check(torch=torch)
     before_change = torch.compiler.disable(gate.before_change)
-    changing = partial(_prepend_call, before_change)
-    freeing = partial(_guard_freeing_method, gate)
-    yield register_optimizer_step_pre_hook(_update_hook(before_change))
-    yield BACKGROUND_COPIES.decorate(torch.nn.Module, load_state_dict=changing)
-    engine = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)
-    if engine:
-        ENGINE_UPDATES.check(DeepSpeedEngine=engine)
-        # It changes some moments before its optimizer's step.
-        yield ENGINE_UPDATES.decorate(engine, _take_model_step=changing)
+    guard_change = partial(_prepend_call, before_change)
+    guard_freeing = partial(_guard_freeing_method, gate)
+    yield register_optimizer_step_pre_hook(_make_optimizer_hook(before_change))
+    yield BACKGROUND_COPIES.decorate(torch.nn.Module, load_state_dict=guard_change)
+    engine_class = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)
+    if engine_class:
+        ENGINE_UPDATES.check(DeepSpeedEngine=engine_class)
+        # The engine changes some moments before its optimizer's step.
+        yield ENGINE_UPDATES.decorate(engine_class, _take_model_step=guard_change)
     # Version counters miss writes through these aliases.
-    aliases = {
+    alias_guards = {
         name: _GuardedMethod(name, torch.compiler.disable(partial(_before_use, gate)))
         for name in ("numpy", "__dlpack__")
     }
     yield BACKGROUND_COPIES.replace(
         torch.Tensor,
-        data=_GuardedProperty("data", torch.compiler.disable(partial(_before_data, gate))),
-        **aliases,
+        data=_GuardedProperty("data", torch.compiler.disable(partial(_before_data_access, gate))),
+        **alias_guards,
     )
     yield BACKGROUND_COPIES.decorate(DTensor, to_local=partial(_guard_to_local, gate))
-    # It may hold an update, and runs no hook.
-    for graph in filter(None, (torch.cuda.CUDAGraph, getattr(torch.accelerator, "Graph", None))):
+    # A captured graph may contain an optimizer's update, and its replay runs no hook.
+    for graph_class in filter(
+        None, (torch.cuda.CUDAGraph, getattr(torch.accelerator, "Graph", None))
+    ):
         yield BACKGROUND_COPIES.decorate(
-            graph, replay=changing, capture_begin=partial(_prepend_call, gate.before_capture)
+            graph_class,
+            replay=guard_change,
+            capture_begin=partial(_prepend_call, gate.before_capture),
         )
     yield BACKGROUND_COPIES.decorate(
-        torch.UntypedStorage, resize_=freeing, _share_fd_cpu_=freeing, _share_filename_cpu_=freeing
+        torch.UntypedStorage,
+        resize_=guard_freeing,
+        _share_fd_cpu_=guard_freeing,
+        _share_filename_cpu_=guard_freeing,
     )
-    yield BACKGROUND_COPIES.decorate(torch.Tensor, resize_=freeing, resize_as_=freeing)
+    yield BACKGROUND_COPIES.decorate(torch.Tensor, resize_=guard_freeing, resize_as_=guard_freeing)
 
 
-def _update_hook(before_change: Callable[[], None]) -> Any:
-    def after(closure: Callable[..., Any]) -> Any:
+def _make_optimizer_hook(before_change: Callable[[], None]) -> Any:
+    """Return a hook for ``Optimizer.step`` that calls ``before_change`` just before the update."""
+
+    def wait_after(closure: Callable[..., Any]) -> Any:
         @wraps(closure)  # an optimizer may use its attributes
         def call(*args: Any, **options: Any) -> Any:
             loss = closure(*args, **options)
@@ -77,9 +89,11 @@ def _update_hook(before_change: Callable[[], None]) -> Any:
     def wait(args: tuple[Any, ...], options: dict[str, Any]) -> Any:
         """Wait now, or after the closure: Lightning runs the forward and backward pass in there."""
         if callable(options.get("closure")):
-            return args, options | {"closure": after(options["closure"])}
-        if len(args) == 2 and callable(args[1]) and not isinstance(args[1], torch.nn.Module):
-            return (args[0], after(args[1])), options
+            return args, options | {"closure": wait_after(options["closure"])}
+        if len(args) == 2:
+            optimizer, argument = args
+            if callable(argument) and not isinstance(argument, torch.nn.Module):  # a closure
+                return (optimizer, wait_after(argument)), options
         return before_change()
 
     uncompiled = torch.compiler.disable(wait)
@@ -95,6 +109,7 @@ def _update_hook(before_change: Callable[[], None]) -> Any:
 
 @torch.compiler.assume_constant_result  # type: ignore[untyped-decorator]
 def _needs_one_graph() -> bool:
+    """Return whether the running compilation forbids graph breaks. If we cannot tell, it does."""
     return BACKGROUND_COPIES.attempt(_is_fullgraph) is not False
 
 
@@ -105,25 +120,25 @@ def _is_fullgraph() -> bool:
 
 
 class _GuardedMethod:
-    """Calls ``before`` with each tensor whose attribute ``name`` is used.
+    """A descriptor for a method of ``torch.Tensor`` that first calls ``before`` with the tensor.
 
-    ``torch.Tensor`` itself still gives the original, because subclasses look that up in their
-    tables.
+    The class ``torch.Tensor`` itself still gives the original, because subclasses look that up in
+    their tables.
     """
 
-    def __init__(self, name: str, before: Callable[[Any], None]) -> None:
+    def __init__(self, name: str, before: Callable[[torch.Tensor], None]) -> None:
         self._name = name
         self._before = before
         self._original = getattr(torch.Tensor, name)
 
-    def __get__(self, tensor: Any, kind: Any = None) -> Any:
+    def __get__(self, tensor: torch.Tensor | None, kind: type | None = None) -> Any:
         if tensor is None:
             return self._original
         self._before(tensor)
         return self._original.__get__(tensor, kind)
 
     def __eq__(self, other: object) -> bool:
-        # Or torch.compile would think that each subclass overrides it.
+        # Equal the original, or torch.compile would think that each subclass overrides it.
         return other is self or other is self._original
 
     def __hash__(self) -> int:
@@ -131,25 +146,29 @@ class _GuardedMethod:
 
 
 class _GuardedProperty(_GuardedMethod):
-    def __set__(self, tensor: Any, value: Any) -> None:
+    """Like ``_GuardedMethod``, for a property that can also be assigned."""
+
+    def __set__(self, tensor: torch.Tensor, value: Any) -> None:
         self._before(tensor)
         self._original.__set__(tensor, value)
 
 
-def _before_data(gate: CopyGate, tensor: Any) -> None:
-    # Each forward pass would wait. Its shard has aliases, so a write shows in its sum.
+def _before_data_access(gate: CopyGate, tensor: torch.Tensor) -> None:
+    """Wait for the background copy before the script reads or assigns ``tensor.data``."""
+    # Each forward pass uses ``data`` of a flattened parameter, and would wait. Its shard counts as
+    # aliased, so a write shows in its sum.
     if is_flattened(tensor):
         return
-    # This may be an update, for which only its stream has to wait.
     if isinstance(tensor, torch.nn.Parameter | DTensor):
+        # This may be an update of weights, for which only the current stream has to wait.
         gate.before_change()
     else:
         _before_use(gate, tensor)
 
 
-def _before_use(gate: CopyGate, owner: Any) -> None:
+def _before_use(gate: CopyGate, owner: torch.Tensor | torch.UntypedStorage) -> None:
     """Wait if a copy reads the memory of this tensor or storage."""
-    # It may have no memory of its own.
+    # A tensor without memory of its own raises RuntimeError.
     with contextlib.suppress(RuntimeError), torch._C.DisableTorchFunction():
         storage = owner if isinstance(owner, torch.UntypedStorage) else owner.untyped_storage()
         if storage.device.type != "meta" and (size := storage.nbytes()):
@@ -180,13 +199,14 @@ def _guard_freeing_method(gate: CopyGate, method: Any) -> Any:
 
 
 def _guard_to_local(gate: CopyGate, to_local: Any) -> Any:
-    """Wrap ``DTensor.to_local``.
+    """Wrap ``DTensor.to_local``, so that it waits for a background copy of a detached DTensor.
 
-    The shard of a detached DTensor, as in a ``state_dict``, has a version counter of its own.
+    The shard of such a DTensor, as in a ``state_dict``, has a version counter of its own. So we
+    would miss a write through it.
     """
 
     @wraps(to_local)
-    def call(tensor: Any, *args: Any, **options: Any) -> Any:
+    def call(tensor: DTensor, *args: Any, **options: Any) -> Any:
         if not (
             torch.compiler.is_compiling()
             or tensor.requires_grad

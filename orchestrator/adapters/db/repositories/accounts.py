@@ -27,9 +27,11 @@ from orchestrator.core.access.permissions import (
 )
 from orchestrator.core.model.projects import Project
 
-_TOKEN = [column for column in TOKENS.columns if column.name != "sha256"]
-_WITH_USER = select(*_TOKEN, USERS).join(USERS, USERS.c.name == TOKENS.c.user)
-_BY = {name: _WITH_USER.where(TOKENS.c[name] == bindparam("given")) for name in ("id", "sha256")}
+_TOKEN_COLUMNS = [column for column in TOKENS.columns if column.name != "sha256"]
+_TOKEN_WITH_USER = select(*_TOKEN_COLUMNS, USERS).join(USERS, USERS.c.name == TOKENS.c.user)
+_FIND_TOKEN_BY = {
+    name: _TOKEN_WITH_USER.where(TOKENS.c[name] == bindparam("given")) for name in ("id", "sha256")
+}
 
 
 class SqlAccounts:
@@ -44,15 +46,16 @@ class SqlAccounts:
     def users(self) -> list[UserRecord]:
         with read_transaction(self._engine) as connection:
             return [
-                _user(found) for found in connection.execute(select(USERS).order_by(USERS.c.name))
+                _decode_user(row)
+                for row in connection.execute(select(USERS).order_by(USERS.c.name))
             ]
 
     def user(self, name: str) -> UserRecord | None:
         with read_transaction(self._engine) as connection:
-            found = connection.execute(
+            row = connection.execute(
                 select(USERS).where(USERS.c.name == escape_column(name))
             ).first()
-        return None if found is None else _user(found)
+        return None if row is None else _decode_user(row)
 
     def add_user(self, user: UserRecord, token: TokenRecord, sha256: str) -> bool:
         """Add a user with a first token, and any of their projects that is new.
@@ -97,13 +100,11 @@ class SqlAccounts:
 
     def tokens(self, user: str | None) -> list[TokenRecord]:
         """Return the tokens of a user, or (None) of all, oldest first."""
-        query = (
-            select(*_TOKEN)
-            .where(*([] if user is None else [TOKENS.c.user == user]))
-            .order_by(TOKENS.c.created_at, TOKENS.c.id)
-        )
+        query = select(*_TOKEN_COLUMNS).order_by(TOKENS.c.created_at, TOKENS.c.id)
+        if user is not None:
+            query = query.where(TOKENS.c.user == user)
         with read_transaction(self._engine) as connection:
-            return [TokenRecord(**found) for found in connection.execute(query).mappings()]
+            return [TokenRecord(**row) for row in connection.execute(query).mappings()]
 
     def add_token(
         self,
@@ -126,14 +127,17 @@ class SqlAccounts:
             return revoke_tokens(connection, TOKENS.c.id == token_id)
 
     def find_token(self, by: str, given: str) -> tuple[TokenRecord, UserRecord] | None:
-        """Return the token with this ``id`` or ``sha256``, even if it has expired, and its user."""
+        """Return a token, even if it has expired, and its user.
+
+        ``by`` names the column that must equal ``given``: "id" or "sha256".
+        """
         with read_transaction(self._engine) as connection:
-            found = connection.execute(_BY[by], {"given": escape_column(given)}).first()
-        if found is None:
+            row = connection.execute(_FIND_TOKEN_BY[by], {"given": escape_column(given)}).first()
+        if row is None:
             return None
-        return TokenRecord(
-            **{column.name: item for column, item in zip(_TOKEN, found, strict=False)}
-        ), _user(found[len(_TOKEN) :])
+        # The row has the token's columns, then the user's.
+        fields = {column.name: item for column, item in zip(_TOKEN_COLUMNS, row, strict=False)}
+        return TokenRecord(**fields), _decode_user(row[len(_TOKEN_COLUMNS) :])
 
     def note_use(self, token_id: str, now: float) -> None:
         with write_transaction(self._engine) as connection:
@@ -142,10 +146,10 @@ class SqlAccounts:
             )
 
 
-def _user(columns: Sequence[Any]) -> UserRecord:
-    found = decode_columns(USERS, name_columns(USERS, columns))
+def _decode_user(columns: Sequence[Any]) -> UserRecord:
+    fields = decode_columns(USERS, name_columns(USERS, columns))
     return UserRecord(
-        found["name"], UserRole(found["role"]), tuple(found["projects"]), found["created_at"]
+        fields["name"], UserRole(fields["role"]), tuple(fields["projects"]), fields["created_at"]
     )
 
 

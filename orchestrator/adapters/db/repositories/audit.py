@@ -27,6 +27,7 @@ class SqlAudit:
             return int(connection.execute(_ADD, encode_row(AUDIT, entry)).scalar_one())
 
     def finish(self, entry_id: int, status: int, facts: Mapping[str, str]) -> None:
+        """Add the outcome of a request to its entry: the HTTP ``status``, and other columns."""
         with write_transaction(self._engine) as connection:
             connection.execute(
                 update(AUDIT).where(AUDIT.c.id == entry_id),
@@ -46,17 +47,16 @@ class SqlAudit:
         if since is not None:
             query = query.where(AUDIT.c.at >= since)
         if after is not None:
-            query = query.where(AUDIT.c.id < cursors.decode_cursor("audit", after, (int,))[0])
+            (last_id,) = cursors.decode_cursor("audit", after, (int,))
+            query = query.where(AUDIT.c.id < last_id)
+        # One more row shows whether another page follows.
+        query = query.order_by(AUDIT.c.id.desc()).limit(limit + 1)
         with read_transaction(self._engine) as connection:
-            found = [
-                AuditRecord(**entry)
-                for entry in connection.execute(
-                    query.order_by(AUDIT.c.id.desc()).limit(limit + 1)
-                ).mappings()
-            ]
-        return found[:limit], cursors.encode_cursor("audit", (found[limit - 1].id or 0,)) if len(
-            found
-        ) > limit else None
+            entries = [AuditRecord(**row) for row in connection.execute(query).mappings()]
+        next_cursor = None
+        if len(entries) > limit:
+            next_cursor = cursors.encode_cursor("audit", (entries[limit - 1].id or 0,))
+        return entries[:limit], next_cursor
 
 
 def add_entries(connection: Connection, entries: Iterable[AuditRecord]) -> None:

@@ -48,20 +48,18 @@ class SqlCapacity:
             .order_by(func.min(start))
         )
         if price_changes:
-            query = query.group_by(
-                case(*((start < at, number) for number, at in enumerate(sorted(price_changes))))
-            )
+            # Number the spans between the price changes, and group by that number too.
+            spans = [(start < at, number) for number, at in enumerate(sorted(price_changes))]
+            query = query.group_by(case(*spans))
         with read_transaction(self._engine) as connection:
-            found = connection.execute(query).all()
+            rows = connection.execute(query).all()
         return [
             CapacitySum(at, tuple(json.loads(labels).items()), GpuCapacity(*amounts))
-            for at, labels, *amounts in found
+            for at, labels, *amounts in rows
         ]
 
     def first_record(self) -> float | None:
-        """Return the start of the first hour with a record of capacity or of a job, in Unix
-        seconds.
-        """
+        """Return the Unix time of the first hour with a record of capacity or of a job."""
         with read_transaction(self._engine) as connection:
             starts = [
                 connection.execute(select(func.min(table.c.start))).scalar()
@@ -77,6 +75,7 @@ def add_hours(connection: Connection, hours: CapacityByHour) -> None:
     """
     for (start, labels), seconds in hours.items():
         key = {"start": start, "labels": json.dumps(dict(labels))}
-        more = {name: CAPACITY.c[name] + amount for name, amount in vars(seconds).items()}
-        if not connection.execute(update(CAPACITY).filter_by(**key).values(more)).rowcount:
+        increased = {name: CAPACITY.c[name] + amount for name, amount in vars(seconds).items()}
+        updated = connection.execute(update(CAPACITY).filter_by(**key).values(increased))
+        if not updated.rowcount:
             connection.execute(insert(CAPACITY), key | vars(seconds) | {"day": start // DAY * DAY})

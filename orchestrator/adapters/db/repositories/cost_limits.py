@@ -43,21 +43,24 @@ class SqlCostLimits:
 
         Raises LeaseLost.
         """
-        table, same = (
-            (JOBS, JOBS.c.id == owner.id)
-            if isinstance(owner, Job)
-            else (PROJECTS, PROJECTS.c.name == owner.name)
-        )
+        if isinstance(owner, Job):
+            table = JOBS
+            is_owner = JOBS.c.id == owner.id
+        else:
+            table = PROJECTS
+            is_owner = PROJECTS.c.name == owner.name
         changed = replace(owner, cost_limit=limit)
-        old, new = (
-            encode_row(table, each, ["cost_limit"])["cost_limit"] for each in (owner, changed)
+        old_json = encode_row(table, owner, ["cost_limit"])["cost_limit"]
+        new_json = encode_row(table, changed, ["cost_limit"])["cost_limit"]
+        update_if_unchanged = (
+            update(table)
+            .where(is_owner, table.c.cost_limit == old_json)
+            .values(cost_limit=new_json)
         )
         with write_transaction(self._engine) as connection:
             if fence is not None:
                 guard_lease(connection, fence)
-            if not connection.execute(
-                update(table).where(same, table.c.cost_limit == old).values(cost_limit=new)
-            ).rowcount:
+            if not connection.execute(update_if_unchanged).rowcount:
                 return None
             if isinstance(owner, Job):
                 insert_events(connection, owner, events)

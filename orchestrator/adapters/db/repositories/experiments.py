@@ -43,10 +43,11 @@ from orchestrator.core.model.states import DesiredJobState, JobState
 from orchestrator.core.notifications.messages import build_job_notifications
 from orchestrator.core.submission.references import list_named_references
 
-CANCELS = 50  # suspended members at a time, so that the control loop's passes stay short
+CANCEL_BATCH = 50  # suspended members at a time, so that the control loop's passes stay short
+IDS_PER_QUERY = 10_000  # databases limit the number of parameters
 _MEMBER = TypeAdapter(ExperimentMember)
 _STATE = TypeAdapter[ExperimentState | None](ExperimentState | None)
-_STATUS = (
+_STATUS_COLUMNS = (
     "state",
     "reason",
     "message",
@@ -58,7 +59,7 @@ _STATUS = (
     "chain",
     "set_state",
 )
-_OPEN = select(JOBS).where(JOBS.c.kind.in_(("sweep", "study")), JOBS.c.state.in_(OPEN_STATES))
+_OPEN_SETS = select(JOBS).where(JOBS.c.kind.in_(("sweep", "study")), JOBS.c.state.in_(OPEN_STATES))
 
 
 class SqlExperiments:
@@ -68,71 +69,61 @@ class SqlExperiments:
         self._engine = engine
 
     def open(self) -> list[Job]:
+        """Return the sweeps and studies that have not ended, oldest first."""
         return sorted(
-            decode_readable_rows(Job, JOBS, self._rows(_OPEN)), key=lambda job: job.created_at
+            decode_readable_rows(Job, JOBS, self._read_rows(_OPEN_SETS)),
+            key=lambda job: job.created_at,
         )
 
     def parents(self, jobs: Sequence[Job]) -> dict[str, AwaitedJob]:
-        """Return the jobs that ``jobs`` await. Those among ``jobs`` are not read again."""
-        awaited = {job_id for job in jobs for job_id in job.chain.awaits}
-        found = (
-            {
-                job.id: AwaitedJob(job.name, job.state)
-                for job in jobs
-                if job.id in awaited and job.set_state is None
-            }
-            if awaited
-            else {}
-        )
-        ids = sorted(awaited - found.keys())
-        for first in range(0, len(ids), 10_000):  # databases limit the number of parameters
+        """Return by id the jobs that ``jobs`` await. Those among ``jobs`` are not read again."""
+        awaited_ids = {job_id for job in jobs for job_id in job.chain.awaits}
+        if not awaited_ids:
+            return {}
+        parents = {
+            job.id: AwaitedJob(job.name, job.state)
+            for job in jobs
+            if job.id in awaited_ids and job.set_state is None
+        }
+        unread_ids = sorted(awaited_ids - parents.keys())
+        for first in range(0, len(unread_ids), IDS_PER_QUERY):
             query = select(JOBS.c.id, JOBS.c.name, JOBS.c.state, JOBS.c.set_state).where(
-                JOBS.c.id.in_(ids[first : first + 10_000])
+                JOBS.c.id.in_(unread_ids[first : first + IDS_PER_QUERY])
             )
-            for job_id, name, state, text in self._rows(query):
-                best = (_STATE.validate_json(text) or ExperimentState(0)).best
-                found[job_id] = AwaitedJob(name, JobState(state), best.job_id if best else None)
-        return found
+            for job_id, name, state, set_state_json in self._read_rows(query):
+                set_state = _STATE.validate_json(set_state_json)
+                best_member_id = set_state.best.job_id if set_state and set_state.best else None
+                parents[job_id] = AwaitedJob(name, JobState(state), best_member_id)
+        return parents
 
     def counts(self, set_id: str) -> dict[JobState, int]:
+        """Return how many of a set's member jobs are in each state."""
         query = (
             select(JOBS.c.state, func.count())
             .where(JOBS.c.member_of == set_id)
             .group_by(JOBS.c.state)
         )
-        return {JobState(state): count for state, count in sorted(self._rows(query))}
+        return {JobState(state): count for state, count in sorted(self._read_rows(query))}
 
     def members(
         self, set_id: str, status: MemberStatus | None = None, limit: int | None = None
     ) -> list[MemberObservation]:
         """Return members in the order of their numbers."""
-        query = select(MEMBERS).where(
-            MEMBERS.c.set_id == set_id,
-            *([] if status is None else [MEMBERS.c.status == status.value]),
-        )
-        return self._seen(query.order_by(MEMBERS.c.number).limit(limit), with_jobs=True)
+        query = select(MEMBERS).where(MEMBERS.c.set_id == set_id)
+        if status is not None:
+            query = query.where(MEMBERS.c.status == status.value)
+        return self._read_members(query.order_by(MEMBERS.c.number).limit(limit), with_jobs=True)
 
     def everyone(self, set_id: str) -> list[ExperimentMember]:
-        """Return all members. One that was cancelled while it rested at a rung has failed."""
-        cancelled = {
-            *(
-                job_id
-                for (job_id,) in self._rows(
-                    select(JOBS.c.id).filter_by(member_of=set_id, state=JobState.CANCELLED.value)
-                )
-            )
-        }
-        members = (
-            seen.member
-            for seen in self._seen(
-                select(MEMBERS).where(MEMBERS.c.set_id == set_id), with_jobs=False
-            )
-        )
+        """Return all members. One that was cancelled while it rested at a rung counts as failed."""
+        cancelled = select(JOBS.c.id).filter_by(member_of=set_id, state=JobState.CANCELLED.value)
+        cancelled_ids = {job_id for (job_id,) in self._read_rows(cancelled)}
+        of_set = select(MEMBERS).where(MEMBERS.c.set_id == set_id)
         return [
             replace(member, status=MemberStatus.FAILED, score=None)
-            if member.job_id in cancelled
+            if member.job_id in cancelled_ids
             else member
-            for member in members
+            for member, _ in self._read_members(of_set, with_jobs=False)
         ]
 
     def ranked(self, set_id: str, maximize: bool, limit: int) -> list[MemberObservation]:
@@ -144,74 +135,63 @@ class SqlExperiments:
             score.desc() if maximize else score,
             MEMBERS.c.number,
         )
-        return self._seen(
+        return self._read_members(
             select(MEMBERS).where(MEMBERS.c.set_id == set_id).order_by(*order).limit(limit),
             with_jobs=True,
         )
 
     def findings(self, set_id: str) -> Findings | None:
-        found = self._rows(select(REPORTS).where(REPORTS.c.job_id == set_id))
-        return (
-            cast("Findings", decode_columns(REPORTS, name_columns(REPORTS, found[0]))["report"])
-            if found
-            else None
-        )
+        """Return the stored report of a study; None if it has none yet."""
+        rows = self._read_rows(select(REPORTS).where(REPORTS.c.job_id == set_id))
+        if not rows:
+            return None
+        return cast("Findings", decode_columns(REPORTS, name_columns(REPORTS, rows[0]))["report"])
 
     def save(
-        self, job: Job, moves: ExperimentDecision, new: Sequence[tuple[Job, JobEvent]], fence: int
+        self,
+        job: Job,
+        decision: ExperimentDecision,
+        new_jobs: Sequence[tuple[Job, JobEvent]],
+        fence: int,
     ) -> None:
-        """Save a decision.
+        """Save a decision about the sweep or study ``job``.
 
-        ``new``: the jobs of ``moves.starts``, with their first events. Raises VersionConflictError,
-        LeaseLost.
+        ``new_jobs``: the jobs of ``decision.starts``, with their first events. Raises
+        VersionConflictError, LeaseLost.
         """
         started = [
-            replace(start.member, job_id=made.id)
-            for start, (made, _) in zip(moves.starts, new, strict=True)
+            replace(start.member, job_id=member_job.id)
+            for start, (member_job, _) in zip(decision.starts, new_jobs, strict=True)
         ]
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)
-            guarded_update(connection, job, _STATUS)
-            insert_events(connection, job, moves.events)
-            sealed = (
-                connection.execute(
-                    select(SECRETS.c.sealed).where(SECRETS.c.job_id == job.id)
-                ).scalar()
-                if new
-                else None
-            )
-            # The set outlives its members, and holds the references of their paths.
-            for made, event in new:
-                insert_job(
-                    connection, made, event, sealed, list_named_references(made.spec, made.origin)
-                )
-            upsert(
-                connection,
-                MEMBERS,
-                [
-                    encode_row(MEMBERS, each) | {"set_id": job.id}
-                    for each in (*moves.members, *started)
-                ],
-                ("set_id", "number"),
-            )
-            for job_id, stop_at in moves.promotions.items():
+            guarded_update(connection, job, _STATUS_COLUMNS)
+            insert_events(connection, job, decision.events)
+            if new_jobs:
+                _insert_member_jobs(connection, job.id, new_jobs)
+            member_rows = [
+                encode_row(MEMBERS, member) | {"set_id": job.id}
+                for member in (*decision.members, *started)
+            ]
+            upsert(connection, MEMBERS, member_rows, ("set_id", "number"))
+            for job_id, stop_at in decision.promotions.items():
                 connection.execute(
                     update(JOBS)
                     .where(JOBS.c.id == job_id)
                     .values(stop_at=stop_at, version=JOBS.c.version + 1)
                 )
-            if moves.cancels:
+            if decision.cancels:
                 _cancel_members(connection, job)
-            if moves.findings is not None:
+            if decision.findings is not None:
                 connection.execute(
-                    insert(REPORTS), {"job_id": job.id, "report": encode_json(moves.findings)}
+                    insert(REPORTS), {"job_id": job.id, "report": encode_json(decision.findings)}
                 )
-            add_notifications(
-                connection, build_job_notifications(JobUpdate(job, None, tuple(moves.events)))
-            )
+            job_update = JobUpdate(job, attempt=None, events=tuple(decision.events))
+            add_notifications(connection, build_job_notifications(job_update))
             wake_servers(connection)
 
-    def _seen(self, query: Any, with_jobs: bool) -> list[MemberObservation]:
+    def _read_members(self, query: Any, with_jobs: bool) -> list[MemberObservation]:
+        """Return the members that ``query`` selects and, ``with_jobs``, the job of each."""
         with read_transaction(self._engine) as connection:
             members = [
                 _MEMBER.validate_python(name_columns(MEMBERS, columns))
@@ -222,7 +202,7 @@ class SqlExperiments:
         jobs = {job.id: job for job in decode_readable_rows(Job, JOBS, rows)}
         return [MemberObservation(member, jobs.get(member.job_id)) for member in members]
 
-    def _rows(self, query: Any) -> list[Any]:
+    def _read_rows(self, query: Any) -> list[Any]:
         with read_transaction(self._engine) as connection:
             return list(connection.execute(query))
 
@@ -234,51 +214,79 @@ def take_over_members(connection: Connection, retry: Job) -> None:
     """
     assert retry.set_state is not None
     old = MEMBERS.c
-    again = or_(
+    must_run_again = or_(
         old.status == MemberStatus.ACTIVE.value,
         and_(old.status == MemberStatus.FAILED.value, old.rung == retry.set_state.rung),
     )
-    changed = {
+    new_values = {
         "set_id": literal(retry.id),
-        "status": case((again, MemberStatus.DUE.value), else_=old.status),
+        "status": case((must_run_again, MemberStatus.DUE.value), else_=old.status),
     }
-    copies = select(*(changed.get(column.name, column) for column in old)).where(
+    copies = select(*(new_values.get(column.name, column) for column in old)).where(
         old.set_id == retry.parent
     )
     connection.execute(insert(MEMBERS).from_select(old.keys(), copies))
 
 
+def _insert_member_jobs(
+    connection: Connection, set_id: str, new_jobs: Sequence[tuple[Job, JobEvent]]
+) -> None:
+    """Insert the jobs of new members with their first events. They get the set's secrets."""
+    sealed = connection.execute(select(SECRETS.c.sealed).where(SECRETS.c.job_id == set_id)).scalar()
+    for job, event in new_jobs:
+        # The set outlives its members, and holds the references of their paths.
+        insert_job(connection, job, event, sealed, list_named_references(job.spec, job.origin))
+
+
 def _cancel_members(connection: Connection, job: Job) -> None:
-    own = JOBS.c.member_of == job.id
+    """Pass the cancel request of the set ``job`` on to its members that have not ended.
+
+    One call reaches only the oldest CANCEL_BATCH of the suspended ones.
+    """
+    is_member = JOBS.c.member_of == job.id
     suspended = JobState.SUSPENDED.value
-    first = connection.execute(
+    oldest_suspended_ids = connection.scalars(
         select(JOBS.c.id)
-        .where(own, JOBS.c.state == suspended)
+        .where(is_member, JOBS.c.state == suspended)
         .order_by(JOBS.c.created_at)
-        .limit(CANCELS)
-    ).scalars()
-    others = and_(own, JOBS.c.state.in_([state for state in OPEN_STATES if state != suspended]))
-    wanted = {"desired": DesiredJobState.CANCEL.value, "grace_s": job.grace_s, "forced": job.forced}
-    is_new = or_(
+        .limit(CANCEL_BATCH)
+    ).all()
+    other_states = [state for state in OPEN_STATES if state != suspended]
+    request = {
+        "desired": DesiredJobState.CANCEL.value,
+        "grace_s": job.grace_s,
+        "forced": job.forced,
+    }
+    lacks_request = or_(
         JOBS.c.desired != DesiredJobState.CANCEL.value,
         JOBS.c.forced.is_(False) if job.forced else false(),
     )
-    for chosen in (JOBS.c.id.in_([*first]), others):
+    for members in (
+        JOBS.c.id.in_(oldest_suspended_ids),
+        and_(is_member, JOBS.c.state.in_(other_states)),
+    ):
         connection.execute(
-            update(JOBS).where(chosen, is_new).values(**wanted, version=JOBS.c.version + 1)
+            update(JOBS).where(members, lacks_request).values(**request, version=JOBS.c.version + 1)
         )
 
 
 def find_active_experiment(connection: Connection, job_id: str) -> str | None:
-    """Return the id of a set that has not ended and has this member, or of a retry that has taken
-    over members of this set.
+    """Return the id of a sweep or study that still needs a job, or None.
+
+    That is an active set that has the job as a member. If the job is a set itself, it is a retry
+    that has taken over some of its members.
     """
-    listing = select(MEMBERS.c.set_id).join(JOBS, JOBS.c.id == MEMBERS.c.set_id)
-    active = listing.where(MEMBERS.c.job_id == escape_column(job_id), JOBS.c.state.in_(OPEN_STATES))
-    member = JOBS.alias("member")
-    own = select(member.c.id).where(member.c.member_of == escape_column(job_id))
-    retry = listing.where(MEMBERS.c.job_id.in_(own), MEMBERS.c.set_id != escape_column(job_id))
-    found: str | None = (
-        connection.execute(active.limit(1)).scalar() or connection.execute(retry.limit(1)).scalar()
+    set_ids = select(MEMBERS.c.set_id).join(JOBS, JOBS.c.id == MEMBERS.c.set_id)
+    active_sets = set_ids.where(
+        MEMBERS.c.job_id == escape_column(job_id), JOBS.c.state.in_(OPEN_STATES)
     )
-    return found
+    member = JOBS.alias("member")
+    member_ids = select(member.c.id).where(member.c.member_of == escape_column(job_id))
+    retries = set_ids.where(
+        MEMBERS.c.job_id.in_(member_ids), MEMBERS.c.set_id != escape_column(job_id)
+    )
+    set_id: str | None = (
+        connection.execute(active_sets.limit(1)).scalar()
+        or connection.execute(retries.limit(1)).scalar()
+    )
+    return set_id

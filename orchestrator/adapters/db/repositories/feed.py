@@ -37,7 +37,7 @@ from orchestrator.core.insights.feed import (
 from orchestrator.core.model.states import JobState
 
 MAX_GROUPS = 500
-_OF_JOBS = tuple(topic for topic in FeedTopic if topic is not FeedTopic.NODES)
+_JOB_TOPICS = tuple(topic for topic in FeedTopic if topic is not FeedTopic.NODES)
 _NODE_TROUBLE = [
     reason
     for reason in list_topic_reasons(FeedTopic.NODES)
@@ -55,149 +55,154 @@ class SqlFeed:
     def __init__(self, engine: Engine, visible: Sequence[ColumnElement[bool]]) -> None:
         self._engine = engine
         # The conditions for every job that the feed and its summary cover.
-        self._jobs = [*visible, JOBS.c.member_of == ""]
-        self._events = [
-            EVENTS.c.member_of == "",
-            *([exists().where(JOBS.c.id == EVENTS.c.job_id, *visible)] if visible else []),
-        ]
+        self._job_conditions = [*visible, JOBS.c.member_of == ""]
+        self._event_conditions = [EVENTS.c.member_of == ""]
+        if visible:
+            self._event_conditions.append(exists().where(JOBS.c.id == EVENTS.c.job_id, *visible))
 
     def page(
         self, topics: Collection[FeedTopic] | None, limit: int, after: str | None
     ) -> tuple[list[FeedItem], str | None]:
-        """Return a page of the notable events of ``topics``, or (None) of all events, and the next
-        cursor.
+        """Return a page of events, newest first, and the next cursor. Raises BadCursorError.
 
-        Raises BadCursorError.
+        With ``topics``, it has only their notable events. With None, it has all events.
         """
-        last = (
-            None
-            if after is None
-            else cursors.decode_cursor("events of the feed", after, (float, int, int))
-        )
-        of_jobs = select(EVENTS).where(*self._events)
-        of_nodes = select(NODE_EVENTS)
+        cursor_kind = "events of the feed"
+        last_key = None
+        if after is not None:
+            last_key = cursors.decode_cursor(cursor_kind, after, (float, int, int))
+        job_events = select(EVENTS).where(*self._event_conditions)
+        node_events = select(NODE_EVENTS)
         if topics is not None:
-            of_jobs = of_jobs.where(
-                EVENTS.c.reason.in_(
-                    list_topic_reasons(*(topic for topic in topics if topic in _OF_JOBS))
-                )
+            job_reasons = list_topic_reasons(*(topic for topic in topics if topic in _JOB_TOPICS))
+            node_reasons = list_topic_reasons(
+                *(topic for topic in topics if topic not in _JOB_TOPICS)
             )
-            of_nodes = of_nodes.where(
-                NODE_EVENTS.c.reason.in_(
-                    list_topic_reasons(*(topic for topic in topics if topic not in _OF_JOBS))
-                )
-            )
-        # Join afterwards, so that an index provides the order.
-        events = _select_newest(of_jobs, EVENTS, limit + 1, last).subquery()
+            job_events = job_events.where(EVENTS.c.reason.in_(job_reasons))
+            node_events = node_events.where(NODE_EVENTS.c.reason.in_(node_reasons))
+        # Limit first and join the jobs afterwards, so that an index provides the order.
+        newest = _select_newest(job_events, EVENTS, limit + 1, last_key).subquery()
+        job_events = select(newest, JOBS.c.name, JOBS.c.state).join(
+            JOBS, JOBS.c.id == newest.c.job_id
+        )
+        node_events = _select_newest(node_events, NODE_EVENTS, limit + 1, last_key)
         with read_transaction(self._engine) as connection:
-            named = connection.execute(
-                select(events, JOBS.c.name, JOBS.c.state).join(JOBS, JOBS.c.id == events.c.job_id)
-            )
-            items = [_of_job(e) for e in named]
-            found = connection.execute(_select_newest(of_nodes, NODE_EVENTS, limit + 1, last))
-            items += [_of_node(e) for e in found]
-        items.sort(key=_key, reverse=True)
-        return items[:limit], cursors.encode_cursor(
-            "events of the feed", _key(items[limit - 1])
-        ) if len(items) > limit else None
+            items = [_build_job_item(row) for row in connection.execute(job_events)]
+            items += [_build_node_item(row) for row in connection.execute(node_events)]
+        items.sort(key=_sort_key, reverse=True)
+        next_cursor = None
+        if len(items) > limit:
+            next_cursor = cursors.encode_cursor(cursor_kind, _sort_key(items[limit - 1]))
+        return items[:limit], next_cursor
 
     def list_trouble(self, since: float, nodes_in_service: Collection[str]) -> list[FeedItem]:
-        """Return what ``rank_overview`` needs, after the Unix time ``since``.
+        """Return the trouble of jobs and nodes after the Unix time ``since``, for the overview.
 
-        The trouble of ``nodes_in_service`` is over.
+        Repeated events become one item with a count. The trouble of ``nodes_in_service`` is over.
         """
-        other = EVENTS.alias()
-        troubled_jobs = select(other.c.job_id).where(
-            other.c.reason.in_([*map(str, ENDED_BY)]), other.c.at > since
-        )
-        ends_trouble = EVENTS.c.reason.in_([*map(str, ENDED_BY.values())]) & EVENTS.c.job_id.in_(
-            troubled_jobs
-        )
-        wanted = EVENTS.c.reason.in_(TROUBLE) | ends_trouble, EVENTS.c.at > since, *self._events
-        # Each has several events.
-        lost_attempt = case((EVENTS.c.reason == Reason.GROUP_LOST.value, EVENTS.c.attempt))
-        of_jobs = _select_grouped(EVENTS, wanted, lost_attempt, EVENTS.c.job_id)
-        of_jobs = of_jobs.add_columns(JOBS.c.name, JOBS.c.state).join(
-            JOBS, JOBS.c.id == EVENTS.c.job_id
-        )
-        of_nodes = NODE_EVENTS.c.reason.in_(_NODE_TROUBLE), NODE_EVENTS.c.at > since
+        job_trouble = self._select_job_trouble(since)
+        node_conditions = (NODE_EVENTS.c.reason.in_(_NODE_TROUBLE), NODE_EVENTS.c.at > since)
         is_in_service = func.coalesce(NODE_EVENTS.c.node, "").in_(nodes_in_service)
         with read_transaction(self._engine) as connection:
-            items = [_of_job(e, e.subjects or e.repeats) for e in connection.execute(of_jobs)]
-            for is_over, nodes in ((True, is_in_service), (False, ~is_in_service)):
-                found = connection.execute(
-                    _select_grouped(NODE_EVENTS, (*of_nodes, nodes), NODE_EVENTS.c.node)
-                )
-                items += [
-                    replace(
-                        _of_node(e, e.repeats), is_over=is_over, other_nodes=max(0, e.subjects - 1)
-                    )
-                    for e in found
-                ]
+            items = [
+                _build_job_item(row, count=row.subjects or row.repeats)
+                for row in connection.execute(job_trouble)
+            ]
+            for is_over in (True, False):
+                conditions = (*node_conditions, is_in_service if is_over else ~is_in_service)
+                node_trouble = _select_grouped(NODE_EVENTS, conditions, subject=NODE_EVENTS.c.node)
+                for row in connection.execute(node_trouble):
+                    item = _build_node_item(row, count=row.repeats)
+                    other_nodes = max(0, row.subjects - 1)
+                    items.append(replace(item, is_over=is_over, other_nodes=other_nodes))
         return items
+
+    def _select_job_trouble(self, since: float) -> Select[Any]:
+        """Select the newest event of each job for each kind of trouble, and for its end."""
+        earlier = EVENTS.alias()
+        troubled_job_ids = select(earlier.c.job_id).where(
+            earlier.c.reason.in_([*map(str, ENDED_BY)]), earlier.c.at > since
+        )
+        has_ending_reason = EVENTS.c.reason.in_([*map(str, ENDED_BY.values())])
+        ends_trouble = has_ending_reason & EVENTS.c.job_id.in_(troubled_job_ids)
+        conditions = (
+            EVENTS.c.reason.in_(TROUBLE) | ends_trouble,
+            EVENTS.c.at > since,
+            *self._event_conditions,
+        )
+        # A lost attempt has several events, so count the attempts instead.
+        lost_attempt = case((EVENTS.c.reason == Reason.GROUP_LOST.value, EVENTS.c.attempt))
+        grouped = _select_grouped(EVENTS, conditions, lost_attempt, EVENTS.c.job_id)
+        return grouped.add_columns(JOBS.c.name, JOBS.c.state).join(
+            JOBS, JOBS.c.id == EVENTS.c.job_id
+        )
 
     def summary(self, since: float) -> FeedCounts:
         """Count what happened after the Unix time ``since``."""
         ended = (
             select(JOBS.c.state, func.count())
-            .where(JOBS.c.ended_at > since, *self._jobs)
+            .where(JOBS.c.ended_at > since, *self._job_conditions)
             .group_by(JOBS.c.state)
         )
         events = select(EVENTS.c.reason, func.count()).where(
-            EVENTS.c.reason.in_(list_topic_reasons(*_OF_JOBS)), EVENTS.c.at > since, *self._events
+            EVENTS.c.reason.in_(list_topic_reasons(*_JOB_TOPICS)),
+            EVENTS.c.at > since,
+            *self._event_conditions,
         )
         nodes = select(func.count(NODE_EVENTS.c.node.distinct())).where(
             NODE_EVENTS.c.reason.in_(_NODE_TROUBLE), NODE_EVENTS.c.at > since
         )
         with read_transaction(self._engine) as connection:
-            queries = (ended, events.group_by(EVENTS.c.reason))
-            counts = [
-                {str(key): int(count) for key, count in connection.execute(query)}
-                for query in queries
-            ]
-            return FeedCounts(counts[0], counts[1], connection.execute(nodes).scalar_one())
+            by_reason = events.group_by(EVENTS.c.reason)
+            return FeedCounts(
+                ended={str(state): int(count) for state, count in connection.execute(ended)},
+                events={str(reason): int(count) for reason, count in connection.execute(by_reason)},
+                nodes=connection.execute(nodes).scalar_one(),
+            )
 
 
-def _of_job(e: Any, count: int = 1) -> FeedItem:
+def _build_job_item(row: Any, count: int = 1) -> FeedItem:
     return FeedItem(
-        e.id,
-        e.at,
-        e.reason,
-        e.message,
-        e.name,
-        e.job_id,
-        JobState(e.state),
-        source=e.source,
-        attempt=e.attempt,
-        generation=e.generation,
+        row.id,
+        row.at,
+        row.reason,
+        row.message,
+        row.name,
+        row.job_id,
+        JobState(row.state),
+        source=row.source,
+        attempt=row.attempt,
+        generation=row.generation,
         count=count,
     )
 
 
-def _of_node(e: Any, count: int = 1) -> FeedItem:
-    return FeedItem(e.id, e.at, e.reason, e.message, e.node, actor=e.actor, count=count)
+def _build_node_item(row: Any, count: int = 1) -> FeedItem:
+    return FeedItem(row.id, row.at, row.reason, row.message, row.node, actor=row.actor, count=count)
 
 
 def _select_grouped(
     table: Table,
-    wanted: Sequence[ColumnElement[bool]],
+    conditions: Sequence[ColumnElement[bool]],
     subject: ColumnElement[Any],
     *keys: ColumnElement[Any],
 ) -> Select[Any]:
-    """Return the newest event for each reason and ``keys``, with the number of its ``repeats`` and
-    of their distinct ``subjects``.
+    """Group events by reason and ``keys``, and select the newest event of each group.
+
+    Each row also has ``repeats``, the number of events in its group, and ``subjects``, the number
+    of distinct values of ``subject`` among them.
     """
     newest = func.max(table.c.id).label("newest")
     counts = func.count().label("repeats"), func.count(subject.distinct()).label("subjects")
-    groups = select(newest, *counts).where(*wanted).group_by(table.c.reason, *keys)
-    kept = groups.order_by(newest.desc()).limit(MAX_GROUPS).subquery()
-    return select(table, kept.c.repeats, kept.c.subjects).join_from(
-        table, kept, kept.c.newest == table.c.id
+    groups = select(newest, *counts).where(*conditions).group_by(table.c.reason, *keys)
+    newest_groups = groups.order_by(newest.desc()).limit(MAX_GROUPS).subquery()
+    return select(table, newest_groups.c.repeats, newest_groups.c.subjects).join_from(
+        table, newest_groups, newest_groups.c.newest == table.c.id
     )
 
 
-def _key(item: FeedItem) -> tuple[float, int, int]:
-    """Order by time.
+def _sort_key(item: FeedItem) -> tuple[float, int, int]:
+    """Return an item's place in the feed: its time, 1 for a job or 0 for a node, and its id.
 
     At the same time, a node's event counts as older than those of jobs, because it is usually their
     cause.
@@ -206,12 +211,17 @@ def _key(item: FeedItem) -> tuple[float, int, int]:
 
 
 def _select_newest(
-    query: Select[Any], table: Table, limit: int, last: cursors.CursorKey | None
+    query: Select[Any], table: Table, limit: int, last_key: cursors.CursorKey | None
 ) -> Select[Any]:
-    """Return the rows that come before the ``_key`` ``last``."""
-    if last is not None:
-        (at, last_kind, last_id) = last
-        kind = int(table is EVENTS)
-        same_time = table.c.id < last_id if kind == last_kind else true() if kind == 0 else false()
-        query = query.where(table.c.at <= at, or_(table.c.at < at, same_time))
+    """Select the newest ``limit`` rows that are older than the item with this ``_sort_key``."""
+    if last_key is not None:
+        at, last_kind, last_id = last_key
+        kind = 1 if table is EVENTS else 0
+        # Which rows count as older among those with the same time.
+        wins_tie: ColumnElement[bool]
+        if kind == last_kind:
+            wins_tie = table.c.id < last_id
+        else:
+            wins_tie = false() if table is EVENTS else true()
+        query = query.where(table.c.at <= at, or_(table.c.at < at, wins_tie))
     return query.order_by(table.c.at.desc(), table.c.id.desc()).limit(limit)

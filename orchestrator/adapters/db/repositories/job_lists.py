@@ -29,7 +29,7 @@ from orchestrator.core.model.entities import Job
 from orchestrator.core.model.states import ACTIVE, JobState
 
 PAGE_CHARACTERS = 3_000_000  # of the specs on one page; an answer needs up to 10 bytes for each
-_KEYS = select(
+_SELECT_KEYS = select(
     JOBS.c.id, JOBS.c.created_at, JOBS.c.ended_at, func.length(JOBS.c.spec).label("spec_length")
 )
 
@@ -62,33 +62,27 @@ def build_job_filters(
     member_of: str = "",
     user: str = "",
 ) -> list[ColumnElement[bool]]:
-    """Return the conditions for jobs of ``user`` in ``state`` and ``project``, with all ``labels``,
-    and ``text`` in their name or id.
+    """Return the SQL conditions for a list of jobs. Empty arguments filter nothing.
+
+    A job must have all ``labels``, and ``text`` in its name or id. Members of a set match only if
+    ``member_of`` names it.
     """
-    conditions = [
-        JOBS.c.member_of == escape_column(member_of),
-        *([] if state is None else [JOBS.c.state == escape_column(state)]),
-    ]
+    conditions = [JOBS.c.member_of == escape_column(member_of)]
+    if state is not None:
+        conditions.append(JOBS.c.state == escape_column(state))
     if project:
         conditions.append(JOBS.c.project == escape_column(project))
     if user:
         conditions.append(JOBS.c.user == escape_column(user))
     for key, label in labels.items():
-        given = (
-            and_(LABELS.c.key == key, LABELS.c.value == label)
-            if escape_column(key + label) == key + label
-            else false()
-        )
-        conditions.append(JOBS.c.id.in_(select(LABELS.c.job_id).where(given)))
+        # No job has a label with characters that the database would reject.
+        is_storable = escape_column(key + label) == key + label
+        is_label = and_(LABELS.c.key == key, LABELS.c.value == label) if is_storable else false()
+        conditions.append(JOBS.c.id.in_(select(LABELS.c.job_id).where(is_label)))
     if text:
-        conditions.append(
-            or_(
-                *(
-                    column.icontains(escape_column(text), autoescape=True)
-                    for column in (JOBS.c.name, JOBS.c.id)
-                )
-            )
-        )
+        in_name = JOBS.c.name.icontains(escape_column(text), autoescape=True)
+        in_id = JOBS.c.id.icontains(escape_column(text), autoescape=True)
+        conditions.append(or_(in_name, in_id))
     return conditions
 
 
@@ -99,41 +93,53 @@ def read_job_page(
     after: str | None,
     active_first: bool,
 ) -> tuple[list[Job], str | None]:
-    """Return a page and the next cursor.
+    """Return a page of jobs and the next cursor.
 
-    Very large specs make the page shorter. Raises BadCursorError.
+    Very large specs make the page shorter. A cursor holds the section, the time and the id of a
+    page's last job. Raises BadCursorError.
     """
-    kind, sections = (
-        ("jobs with active ones first", _ACTIVE_FIRST) if active_first else ("jobs", _NEWEST_FIRST)
-    )
-    first, *last = (0,) if after is None else cursors.decode_cursor(kind, after, (int, float, str))
-    found: list[tuple[int, Row[Any, Any, Any, Any]]] = []
-    for number, (jobs, time, oldest_first) in enumerate(sections):
-        if number < int(first) or len(found) > limit:
+    kind = "jobs with active ones first" if active_first else "jobs"
+    sections = _ACTIVE_FIRST if active_first else _NEWEST_FIRST
+    last_key = None if after is None else cursors.decode_cursor(kind, after, (int, float, str))
+    # One more job shows whether another page follows.
+    keys = _read_keys(connection, sections, conditions, limit + 1, last_key)
+    running_lengths = accumulate(row.spec_length for _, row in keys[:limit])
+    fitting = [length for length in running_lengths if length <= PAGE_CHARACTERS]
+    page_size = max(1, len(fitting))
+    next_cursor = None
+    if len(keys) > page_size:
+        section_number, last_row = keys[page_size - 1]
+        last_time = getattr(last_row, sections[section_number].time.name)
+        next_cursor = cursors.encode_cursor(kind, (section_number, last_time, last_row.id))
+    return _load_jobs(connection, [row.id for _, row in keys[:page_size]]), next_cursor
+
+
+def _read_keys(
+    connection: Connection,
+    sections: Sequence[_ListSection],
+    conditions: Sequence[ColumnElement[bool]],
+    count: int,
+    last_key: cursors.CursorKey | None,
+) -> list[tuple[int, Row[Any, Any, Any, Any]]]:
+    """Return the section's number and the key columns of up to ``count`` jobs after a cursor."""
+    first_section, *last_time_and_id = last_key or (0,)
+    keys: list[tuple[int, Row[Any, Any, Any, Any]]] = []
+    for number, (in_section, time, oldest_first) in enumerate(sections):
+        if number < int(first_section) or len(keys) >= count:
             continue
-        query = _KEYS.where(jobs, *conditions).order_by(
-            *(c if oldest_first else c.desc() for c in (time, JOBS.c.id))
-        )
-        if last and number == first:
-            key = tuple_(time, JOBS.c.id)
-            border = tuple_(*map(literal, last))
-            query = query.where(key > border if oldest_first else key < border)
-        found += [
-            (number, columns)
-            for columns in connection.execute(query.limit(limit + 1 - len(found))).all()
-        ]
-    totals = accumulate(columns.spec_length for _, columns in found[:limit])
-    limit = max(1, sum(total <= PAGE_CHARACTERS for total in totals))
-    following = None
-    if len(found) > limit:
-        number, columns = found[limit - 1]
-        following = cursors.encode_cursor(
-            kind, (number, getattr(columns, sections[number].time.name), columns.id)
-        )
-    return _load_jobs(connection, [columns.id for _, columns in found[:limit]]), following
+        order = (time, JOBS.c.id) if oldest_first else (time.desc(), JOBS.c.id.desc())
+        query = _SELECT_KEYS.where(in_section, *conditions).order_by(*order)
+        if last_time_and_id and number == first_section:
+            position = tuple_(time, JOBS.c.id)
+            border = tuple_(*map(literal, last_time_and_id))
+            query = query.where(position > border if oldest_first else position < border)
+        rows = connection.execute(query.limit(count - len(keys))).all()
+        keys += [(number, row) for row in rows]
+    return keys
 
 
 def _load_jobs(connection: Connection, ids: list[str]) -> list[Job]:
+    """Return the readable jobs with these ids, in the same order."""
     rows = {
         columns.id: columns
         for columns in connection.execute(select(JOBS).where(JOBS.c.id.in_(ids)))

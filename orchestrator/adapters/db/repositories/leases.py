@@ -21,12 +21,12 @@ from orchestrator.errors import LeaseLost
 from workers.system.private_files import lock_file
 
 RECONCILER = "reconciler"
-_MINE = LEASES.c.name == RECONCILER
-_MAY_RUN = sorted(state.value for state in AttemptState if state is not AttemptState.ENDED)
+_IS_LEASE = LEASES.c.name == RECONCILER
+_UNENDED_STATES = sorted(state.value for state in AttemptState if state is not AttemptState.ENDED)
 _LEASE = select(
     LEASES.c.fence, LEASES.c.holder, LEASES.c.cluster, LEASES.c.beats, LEASES.c.passed_at
-).where(_MINE)
-_NEWEST = select(LEASES.c.fence).where(_MINE).with_for_update(read=True, key_share=True)
+).where(_IS_LEASE)
+_LOCK_FENCE = select(LEASES.c.fence).where(_IS_LEASE).with_for_update(read=True, key_share=True)
 
 
 class SqlLeases:
@@ -52,20 +52,24 @@ class SqlLeases:
             beats=known.beats + 1,
             passed_at=None,
         )
-        return taken if self._replace(known, taken) else None
+        return taken if self._compare_and_swap(known, taken) else None
 
     def renew(self, lease: LeaderLease, passed_at: float | None) -> LeaderLease | None:
         """Return the renewed lease. None if another server took it."""
         renewed = replace(lease, beats=lease.beats + 1, passed_at=passed_at)
-        return renewed if self._replace(lease, renewed, any_beat=True) else None
+        return renewed if self._compare_and_swap(lease, renewed, any_beat=True) else None
 
     def release(self, fence: int, *, cluster_gone: bool = False) -> None:
-        may_run = exists().where(ATTEMPTS.c.state.in_(_MAY_RUN))
+        """Give up the lease, unless another server has taken it.
+
+        It keeps naming its Ray cluster while attempts may still run there, unless ``cluster_gone``.
+        """
+        may_run = exists().where(ATTEMPTS.c.state.in_(_UNENDED_STATES))
         cluster = null() if cluster_gone else case((may_run, LEASES.c.cluster), else_=null())
         released = {"holder": None, "cluster": cluster, "beats": LEASES.c.beats + 1}
         with write_transaction(self._engine) as connection:
             connection.execute(
-                update(LEASES).where(_MINE, LEASES.c.fence == fence).values(released)
+                update(LEASES).where(_IS_LEASE, LEASES.c.fence == fence).values(released)
             )
 
     def reset(self, at_least: int) -> int:
@@ -76,14 +80,20 @@ class SqlLeases:
         fence = max(self.lease().fence, at_least)
         with write_transaction(self._engine) as connection:
             connection.execute(
-                update(LEASES).where(_MINE).values(fence=fence, holder=None, passed_at=None)
+                update(LEASES).where(_IS_LEASE).values(fence=fence, holder=None, passed_at=None)
             )
         return fence
 
-    def _replace(self, before: LeaderLease, after: LeaderLease, *, any_beat: bool = False) -> bool:
-        unchanged = [_MINE, LEASES.c.fence == before.fence] + (
-            [] if any_beat else [LEASES.c.beats == before.beats]
-        )
+    def _compare_and_swap(
+        self, before: LeaderLease, after: LeaderLease, *, any_beat: bool = False
+    ) -> bool:
+        """Write ``after`` if the stored lease still is ``before``, and return whether it was.
+
+        ``any_beat``: compare only the fence, not the number of beats.
+        """
+        unchanged = [_IS_LEASE, LEASES.c.fence == before.fence]
+        if not any_beat:
+            unchanged.append(LEASES.c.beats == before.beats)
         values = {
             "holder": after.holder,
             "cluster": after.cluster,
@@ -102,7 +112,7 @@ def guard_lease(connection: Connection, fence: int) -> None:
 
     Raises LeaseLost if ``fence`` is no longer the newest.
     """
-    newest = connection.execute(_NEWEST).scalar_one()
+    newest = connection.execute(_LOCK_FENCE).scalar_one()
     if newest != fence:
         raise LeaseLost(
             f"another server took over: its lease is {newest}, this server's was {fence}"

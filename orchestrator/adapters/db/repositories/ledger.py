@@ -1,5 +1,6 @@
-"""The periods in which jobs held nodes, including deleted jobs, and the bookings that are saved
-with a job's step.
+"""The ledger in SQL: the periods in which jobs held nodes, including deleted jobs.
+
+Bookings are saved together with a decision about their job.
 """
 
 from __future__ import annotations
@@ -10,9 +11,11 @@ from typing import Any
 
 from pydantic import TypeAdapter
 from sqlalchemy import (
+    ColumnElement,
     Connection,
     Double,
     Engine,
+    FromClause,
     case,
     delete,
     func,
@@ -52,7 +55,7 @@ _USERS = select(
     JOBS.c.id.label("job_id"), literal(_USER_KEY).label("key"), JOBS.c.user.label("value")
 ).where(JOBS.c.user != "")
 _SHARES = TypeAdapter(tuple[HardwareShare, ...])
-_KEYS = {
+_GROUP_KEYS = {
     "job": case(
         (PERIODS.c.member_of == literal_column("''"), PERIODS.c.job_id), else_=PERIODS.c.member_of
     ),
@@ -62,7 +65,7 @@ _KEYS = {
     "day": PERIODS.c.day,
     "project": PERIODS.c.project,
 }
-_OF_THE_CLUSTER = (FailureClass.INFRASTRUCTURE.value, FailureClass.UNKNOWN.value)
+_CLUSTER_FAILURE_CLASSES = (FailureClass.INFRASTRUCTURE.value, FailureClass.UNKNOWN.value)
 _SUMS = [func.sum(PERIODS.c[name]) for name in ("steps", *map(str, TIMED_BUCKETS))]
 
 
@@ -75,46 +78,26 @@ class SqlLedger:
     def entries(
         self, selection: LedgerQuery, price_changes: Collection[float]
     ) -> list[LedgerEntry]:
-        """Sum up the selected periods.
+        """Sum up the selected periods, by their group and their hardware.
 
         No sum reaches across one of ``price_changes`` (Unix seconds).
         """
-        kind, _, label = (selection.group_by or "").partition(":")
-        source: Any = PERIODS
-        key: Any = _KEYS.get(kind)
-        if label:
-            labels = union_all(
-                *(
-                    select(table).where(table.c.key == escape_column(label))
-                    for table in (LABELS, PAST_LABELS)
-                )
-            ).subquery()
-            source = PERIODS.outerjoin(labels, labels.c.job_id == PERIODS.c.job_id)
-            key = labels.c.value
-        elif kind == "user":
-            users = union_all(
-                _USERS, select(PAST_LABELS).where(PAST_LABELS.c.key == _USER_KEY)
-            ).subquery()
-            source = PERIODS.outerjoin(users, users.c.job_id == PERIODS.c.job_id)
-            key = users.c.value
+        source, group_key = _choose_grouping(selection.group_by)
         query = select(
-            null() if key is None else key,
+            null() if group_key is None else group_key,
             func.min(PERIODS.c.name),
             func.min(PERIODS.c.start),
             PERIODS.c.shares,
             *_SUMS,
-        )
-        query = query.select_from(source).group_by(
-            *([] if key is None else [key]), PERIODS.c.shares
-        )
+        ).select_from(source)
+        if group_key is not None:
+            query = query.group_by(group_key)
+        query = query.group_by(PERIODS.c.shares)
         if price_changes:
+            # Number the spans between the price changes, and group by that number too.
+            changes = enumerate(sorted(price_changes))
             query = query.group_by(
-                case(
-                    *(
-                        (PERIODS.c.start < at, number)
-                        for number, at in enumerate(sorted(price_changes))
-                    )
-                )
+                case(*((PERIODS.c.start < at, number) for number, at in changes))
             )
         if selection.since is not None:
             query = query.where(PERIODS.c.start >= selection.since)
@@ -127,26 +110,21 @@ class SqlLedger:
         if selection.set_ids is not None:
             query = query.where(PERIODS.c.member_of.in_(selection.set_ids))
         with read_transaction(self._engine) as connection:
-            found = connection.execute(query).all()
-        return [
-            LedgerEntry(
-                group,
-                name,
-                start,
-                _parse_shares(shares),
-                {b: s for b, s in zip(TIMED_BUCKETS, seconds, strict=True) if s},
-                steps,
-            )
-            for group, name, start, shares, steps, *seconds in found
-        ]
+            rows = connection.execute(query).all()
+        entries = []
+        for group, name, start, shares, steps, *bucket_sums in rows:
+            pairs = zip(TIMED_BUCKETS, bucket_sums, strict=True)
+            buckets: BucketAmounts = {bucket: seconds for bucket, seconds in pairs if seconds}
+            entries.append(LedgerEntry(group, name, start, _parse_shares(shares), buckets, steps))
+        return entries
 
     def holding_attempts(
         self, ids: Collection[str], projects: Collection[str]
     ) -> list[tuple[Attempt, str, str]]:
-        """Return the attempts that hold nodes for these jobs, sets or projects, each with its set
-        and project.
+        """Return the attempts that hold nodes for the jobs or sets ``ids``, or for ``projects``.
 
-        They lack their nodes and ranks, which can take megabytes.
+        Each comes with its set's id and its project. They lack their nodes and ranks, which can
+        take megabytes.
         """
         query = select_without(ATTEMPTS, nodes="[]", ranks="[]").add_columns(
             JOBS.c.member_of, JOBS.c.project
@@ -161,64 +139,79 @@ class SqlLedger:
             JOBS.c.id.in_(ids) | JOBS.c.member_of.in_(ids) | JOBS.c.project.in_(projects)
         )
         with read_transaction(self._engine) as connection:
-            found = connection.execute(query).all()
+            rows = connection.execute(query).all()
         return [
-            (attempt, each.member_of, each.project)
-            for each in found
-            for attempt in decode_readable_rows(Attempt, ATTEMPTS, [each[:-2]])
+            (attempt, member_of, project)
+            for *attempt_columns, member_of, project in rows
+            for attempt in decode_readable_rows(Attempt, ATTEMPTS, [attempt_columns])
         ]
 
     def failures(self, since: float, now: float) -> tuple[int, float]:
-        """Return the failures that no script or drill has caused since a time (Unix seconds), and
-        the node hours of that time.
+        """Return the number of the cluster's failures since a Unix time, and its node hours.
+
+        Failures that a script or a drill has caused do not count.
         """
-        recent = ATTEMPTS.c.created_at >= since
+        is_recent = ATTEMPTS.c.created_at >= since
         nodes = ATTEMPTS.c.nodes
-        # Without parsing the JSON.
-        count = (func.length(nodes) - func.length(func.replace(nodes, '"index"', '"inde"'))).cast(
-            Double
-        )
-        held = select(
-            func.sum((func.coalesce(ATTEMPTS.c.ended_at, now) - ATTEMPTS.c.created_at) * count)
-        ).where(recent)
+        # Count the nodes without parsing the JSON. Each has one "index" key, so shortening that
+        # key by one character shortens the text by the number of nodes.
+        node_count = (
+            func.length(nodes) - func.length(func.replace(nodes, '"index"', '"inde"'))
+        ).cast(Double)
+        node_seconds = select(
+            func.sum((func.coalesce(ATTEMPTS.c.ended_at, now) - ATTEMPTS.c.created_at) * node_count)
+        ).where(is_recent)
         of_attempt = (ATTEMPTS.c.job_id == INCIDENTS.c.job_id) & (
             ATTEMPTS.c.number == INCIDENTS.c.attempt
         )
-        failed = (
+        failure_count = (
             select(func.count())
             .join_from(INCIDENTS, ATTEMPTS, of_attempt)
-            .where(recent, INCIDENTS.c.drill.is_(None))
+            .where(is_recent, INCIDENTS.c.drill.is_(None))
         )
         with read_transaction(self._engine) as connection:
             failures = connection.execute(
-                failed.where(INCIDENTS.c.kind.in_(_OF_THE_CLUSTER))
+                failure_count.where(INCIDENTS.c.kind.in_(_CLUSTER_FAILURE_CLASSES))
             ).scalar_one()
-            return failures, max(0.0, connection.execute(held).scalar() or 0.0) / HOUR
+            return failures, max(0.0, connection.execute(node_seconds).scalar() or 0.0) / HOUR
+
+
+def _choose_grouping(group_by: str | None) -> tuple[FromClause, ColumnElement[Any] | None]:
+    """Return what to select periods from, and the column that groups them, if any.
+
+    ``group_by``: a key of ``_GROUP_KEYS``, "user", or "label:NAME".
+    """
+    kind, _, label = (group_by or "").partition(":")
+    if label:
+        of_present = select(LABELS).where(LABELS.c.key == escape_column(label))
+        of_deleted = select(PAST_LABELS).where(PAST_LABELS.c.key == escape_column(label))
+        values = union_all(of_present, of_deleted).subquery()
+    elif kind == "user":
+        of_deleted = select(PAST_LABELS).where(PAST_LABELS.c.key == _USER_KEY)
+        values = union_all(_USERS, of_deleted).subquery()
+    else:
+        return PERIODS, _GROUP_KEYS.get(kind)
+    return PERIODS.outerjoin(values, values.c.job_id == PERIODS.c.job_id), values.c.value
 
 
 def save_bookings(connection: Connection, step: JobUpdate) -> None:
+    """Save what a decision about a job adds to the ledger, or corrects in it."""
     if step.attempt is None:
         return
-    _save(connection, step.job, step.attempt.number, step.periods)
+    _save_periods(connection, step.job, step.attempt.number, step.periods)
     if step.lost_steps:
         _write_off(connection, step.job, step.lost_steps)
     ended = step.run_ended
-    if (
-        ended is not None
-        and ended.timesheet is not None
-        and 0 < ended.attempt < step.attempt.number
-    ):
-        found = connection.execute(
-            select(ATTEMPTS).where(
-                ATTEMPTS.c.job_id == step.job.id, ATTEMPTS.c.number == ended.attempt
-            )
-        ).all()
-        for earlier in decode_readable_rows(Attempt, ATTEMPTS, found):
-            corrected, periods = book_late_timesheet(
-                earlier, ended.timesheet, step.attempt.created_at
-            )
-            upsert(connection, ATTEMPTS, [encode_row(ATTEMPTS, corrected)], ("job_id", "number"))
-            _save(connection, step.job, ended.attempt, periods)
+    if ended is None or ended.timesheet is None or not 0 < ended.attempt < step.attempt.number:
+        return
+    # The last timesheet of an earlier attempt has arrived only now, so correct that attempt.
+    rows = connection.execute(
+        select(ATTEMPTS).where(ATTEMPTS.c.job_id == step.job.id, ATTEMPTS.c.number == ended.attempt)
+    ).all()
+    for earlier in decode_readable_rows(Attempt, ATTEMPTS, rows):
+        corrected, periods = book_late_timesheet(earlier, ended.timesheet, step.attempt.created_at)
+        upsert(connection, ATTEMPTS, [encode_row(ATTEMPTS, corrected)], ("job_id", "number"))
+        _save_periods(connection, step.job, ended.attempt, periods)
 
 
 def _write_off(connection: Connection, job: Job, steps: float) -> None:
@@ -231,17 +224,17 @@ def _write_off(connection: Connection, job: Job, steps: float) -> None:
         .where(PERIODS.c.job_id == job.id)
         .order_by(PERIODS.c.attempt.desc(), PERIODS.c.number.desc())
     )
-    for found in connection.execute(newest_first).mappings().all():
-        buckets: BucketAmounts = {bucket: found[bucket.value] for bucket in TIMED_BUCKETS}
+    for row in connection.execute(newest_first).mappings().all():
+        buckets: BucketAmounts = {bucket: row[bucket.value] for bucket in TIMED_BUCKETS}
         period = LedgerPeriod(
-            found["number"],
-            found["start"],
-            _parse_shares(found["shares"]),
+            row["number"],
+            row["start"],
+            _parse_shares(row["shares"]),
             sum(buckets.values()),
             buckets,
-            found["steps"],
+            row["steps"],
         )
-        _save(connection, job, found["attempt"], [write_off_steps(period, steps)])
+        _save_periods(connection, job, row["attempt"], [write_off_steps(period, steps)])
         steps = steps - period.steps
         if steps <= TINY_STEPS:
             return
@@ -262,8 +255,11 @@ def keep_labels(connection: Connection, job_id: str) -> None:
     )
 
 
-def _save(connection: Connection, job: Job, attempt: int, periods: Sequence[LedgerPeriod]) -> None:
-    # Usage shows a set as one row.
+def _save_periods(
+    connection: Connection, job: Job, attempt: int, periods: Sequence[LedgerPeriod]
+) -> None:
+    """Insert or update the periods of an attempt, and delete those that have no length."""
+    # Usage shows a set as one row, so a member's name loses its suffix.
     name = job.name.rpartition("-")[0] if job.member_of else job.name
     owner = {
         "job_id": job.id,
@@ -276,18 +272,18 @@ def _save(connection: Connection, job: Job, attempt: int, periods: Sequence[Ledg
         owner
         | encode_row(PERIODS, period)
         | {"day": period.start // DAY * DAY}
-        | {str(b): period.buckets.get(b, 0.0) for b in TIMED_BUCKETS}
+        | {str(bucket): period.buckets.get(bucket, 0.0) for bucket in TIMED_BUCKETS}
         for period in periods
         if period.seconds
     ]
     upsert(connection, PERIODS, rows, ("job_id", "attempt", "number"))
-    empty = [period.number for period in periods if not period.seconds]
-    if empty:
+    empty_numbers = [period.number for period in periods if not period.seconds]
+    if empty_numbers:
         connection.execute(
             delete(PERIODS).where(
                 PERIODS.c.job_id == job.id,
                 PERIODS.c.attempt == attempt,
-                PERIODS.c.number.in_(empty),
+                PERIODS.c.number.in_(empty_numbers),
             )
         )
 

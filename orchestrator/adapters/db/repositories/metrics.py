@@ -59,11 +59,11 @@ _WAITING = (
     )
 )
 _STATES = select(JOBS.c.state, func.count()).where(JOBS.c.kind == "job").group_by(JOBS.c.state)
-_INTACT = select(func.max(CHECKPOINTS.c.committed_at)).where(
+_LAST_INTACT_AT = select(func.max(CHECKPOINTS.c.committed_at)).where(
     CHECKPOINTS.c.job_id == JOBS.c.id, CHECKPOINTS.c.problem.is_(None)
 )
 _TRAINING = (
-    select(JOBS.c.id, ATTEMPTS.c.created_at, _INTACT.scalar_subquery())
+    select(JOBS.c.id, ATTEMPTS.c.created_at, _LAST_INTACT_AT.scalar_subquery())
     .join_from(JOBS, ATTEMPTS, _NEWEST_ATTEMPT)
     .where(
         JOBS.c.state.in_([JobState.RUNNING.value, JobState.RECOVERING.value]),
@@ -89,39 +89,40 @@ def read_job_metrics(engine: Engine) -> JobMetrics:
 
     Raises Unavailable.
     """
-    waits = _with_deleted(_WAITS, select(PAST_JOBS.c.queue_wait, PAST_JOBS.c.start))
+    waits = _with_deleted(_WAITS, select(PAST_JOBS.c.queue_wait, PAST_JOBS.c.start)).c
     past = PAST_FAILURES.c
-    every = _with_deleted(
-        _FAILURES, select(past.cause, past.kind, past.recovery_seconds, past.lost_steps)
-    )
-    recoveries = (  # in SQLite, a sum of integers can overflow
+    past_failures = select(past.cause, past.kind, past.recovery_seconds, past.lost_steps)
+    failures = _with_deleted(_FAILURES, past_failures).c
+    recoveries_by_cause = (
         select(
-            every.c.cause,
-            func.sum(every.c.lost_steps.cast(Double)),
-            *_spread(every.c.recovery_seconds, RECOVERY_S),
+            failures.cause,
+            func.sum(failures.lost_steps.cast(Double)),  # in SQLite, integers can overflow
+            *_build_histogram_columns(failures.recovery_seconds, RECOVERY_S),
         )
-        .where(every.c.recovery_seconds.is_not(None))
-        .group_by(every.c.cause)
+        .where(failures.recovery_seconds.is_not(None))
+        .group_by(failures.cause)
     )
-    failures = select(every.c.cause, every.c.kind, func.count()).group_by(
-        every.c.cause, every.c.kind
+    failure_counts = select(failures.cause, failures.kind, func.count()).group_by(
+        failures.cause, failures.kind
+    )
+    unreachable_jobs = (
+        select(func.count()).select_from(JOBS).where(JOBS.c.unreachable_since.is_not(None))
     )
     with read_transaction(engine) as connection:
-        known = {state: int(count) for state, count in connection.execute(_STATES)}
-        by_cause = connection.execute(recoveries).all()
+        jobs_by_state = {state: int(count) for state, count in connection.execute(_STATES)}
+        recoveries = connection.execute(recoveries_by_cause).all()
         return JobMetrics(
-            jobs={state: known.get(state, 0) for state in JobState},
-            unreachable=_count(
-                connection,
-                select(func.count()).select_from(JOBS).where(JOBS.c.unreachable_since.is_not(None)),
-            ),
-            queue_wait=_read(
-                WAIT_S, connection.execute(select(*_spread(waits.c.queue_wait, WAIT_S))).one()
-            ),
-            start=_read(WAIT_S, connection.execute(select(*_spread(waits.c.start, WAIT_S))).one()),
-            recovery={cause: _read(RECOVERY_S, rest) for cause, _, *rest in by_cause},
-            lost_steps={cause: int(lost or 0) for cause, lost, *_ in by_cause},
-            failures={(cause, kind): count for cause, kind, count in connection.execute(failures)},
+            jobs={state: jobs_by_state.get(state, 0) for state in JobState},
+            unreachable=_count(connection, unreachable_jobs),
+            queue_wait=_read_wait_histogram(connection, waits.queue_wait),
+            start=_read_wait_histogram(connection, waits.start),
+            recovery={
+                cause: _decode_histogram(RECOVERY_S, columns) for cause, _, *columns in recoveries
+            },
+            lost_steps={cause: int(lost or 0) for cause, lost, *_ in recoveries},
+            failures={
+                (cause, kind): count for cause, kind, count in connection.execute(failure_counts)
+            },
             checkpoints=_count(connection, select(func.count()).select_from(CHECKPOINTS)),
             waiting_since=min(
                 (_latest_time(times) for times in connection.execute(_WAITING)), default=None
@@ -130,6 +131,11 @@ def read_job_metrics(engine: Engine) -> JobMetrics:
                 job_id: _latest_time(times) for job_id, *times in connection.execute(_TRAINING)
             },
         )
+
+
+def _read_wait_histogram(connection: Connection, wait_s: ColumnElement[Any]) -> DurationHistogram:
+    columns = connection.execute(select(*_build_histogram_columns(wait_s, WAIT_S))).one()
+    return _decode_histogram(WAIT_S, columns)
 
 
 def _latest_time(times: Sequence[float | None]) -> float:
@@ -144,9 +150,12 @@ def _count(connection: Connection, query: Select[Any]) -> int:
     return int(connection.execute(query).scalar_one())
 
 
-def _spread(value: ColumnElement[Any], bounds: Sequence[float]) -> list[ColumnElement[Any]]:
-    """Return histogram columns over values that are not null: their count, their sum, and the count
-    up to each bound.
+def _build_histogram_columns(
+    value: ColumnElement[Any], bounds: Sequence[float]
+) -> list[ColumnElement[Any]]:
+    """Return the SQL columns of a histogram over the values that are not null.
+
+    These are their count, their sum, and the count up to each bound.
     """
     return [
         func.count(value),
@@ -155,7 +164,8 @@ def _spread(value: ColumnElement[Any], bounds: Sequence[float]) -> list[ColumnEl
     ]
 
 
-def _read(bounds: tuple[float, ...], columns: Sequence[Any]) -> DurationHistogram:
+def _decode_histogram(bounds: tuple[float, ...], columns: Sequence[Any]) -> DurationHistogram:
+    """Return the histogram in a row of ``_build_histogram_columns``. Empty sums are null."""
     count, total, *within = columns
     return DurationHistogram(
         bounds, tuple(int(n or 0) for n in within), int(count), float(total or 0.0)

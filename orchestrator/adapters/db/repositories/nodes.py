@@ -77,7 +77,7 @@ _LAST_STATES = (
     .where(_IS_OPEN, JOBS.c.turn.like('%"last_state_on":"%'))
 )
 _ALARMS = select(META).where(META.c.key.in_(list(vars(ClusterAlarms()))))
-_BLAMING = (
+_BLAMING_INCIDENTS = (
     select(INCIDENTS)
     .where(
         INCIDENTS.c.id > bindparam("after"),
@@ -99,26 +99,27 @@ class SqlNodes:
         # By row of _VERSIONS; records change rarely and are read often.
         self._parsed: dict[tuple[object, ...], NodeRecord] = {}
         # _ALL_VERSIONS, and the records that were read after it.
-        self._last: tuple[str | None, dict[str, NodeRecord]] = (None, {})
+        self._last_read: tuple[str | None, dict[str, NodeRecord]] = (None, {})
 
     def records(self) -> dict[str, NodeRecord]:
-        known = self._parsed
-        (last_versions, records) = self._last
+        """Return all nodes by name. Only rows that have changed are fetched and parsed again."""
+        cached = self._parsed
+        last_versions, last_records = self._last_read
         with read_transaction(self._engine) as connection:
             versions = connection.execute(_ALL_VERSIONS).scalar()
             if versions == last_versions:
-                return dict(records)
-            keys = [tuple(columns) for columns in connection.execute(_VERSIONS)]
-            parsed = {key: known[key] for key in keys if key in known}
-            changed = [key[0] for key in keys if key not in known]
-            if changed:
-                for columns in connection.execute(select(NODES).where(NODES.c.name.in_(changed))):
-                    parsed[columns.name, columns.version, columns.seen_since] = _record(
-                        columns._asdict()
-                    )
+                return dict(last_records)
+            keys = [tuple(row) for row in connection.execute(_VERSIONS)]
+            parsed = {key: cached[key] for key in keys if key in cached}
+            changed_names = [
+                name for name, version, since in keys if (name, version, since) not in cached
+            ]
+            if changed_names:
+                for row in connection.execute(select(NODES).where(NODES.c.name.in_(changed_names))):
+                    parsed[row.name, row.version, row.seen_since] = _decode_record(row._asdict())
         records = {record.name: record for record in parsed.values()}
         self._parsed = parsed
-        self._last = (versions, records)
+        self._last_read = (versions, records)
         return dict(records)
 
     def alarms(self) -> ClusterAlarms:
@@ -135,29 +136,37 @@ class SqlNodes:
             }
 
     def blaming(self, after: int, since: float) -> list[tuple[int, Incident]]:
+        """Return the incidents that blame a node, with their ids, oldest first.
+
+        Only those after the id ``after`` and after the Unix time ``since`` count.
+        """
         with read_transaction(self._engine) as connection:
-            found = connection.execute(_BLAMING, {"after": after, "since": since}).all()
+            rows = connection.execute(_BLAMING_INCIDENTS, {"after": after, "since": since}).all()
         return [
-            (columns.id, incident)
-            for columns in found
-            for incident in decode_readable_rows(Incident, INCIDENTS, [columns])
+            (row.id, incident)
+            for row in rows
+            for incident in decode_readable_rows(Incident, INCIDENTS, [row])
         ]
 
     def jobs(self) -> dict[str, list[str]]:
+        """Return the ids of the jobs that hold each node, by its Ray id."""
         with read_transaction(self._engine) as connection:
+            # One text of JSON arrays with commas between them: [job id, the attempt's nodes].
             pairs = connection.execute(_PLACES).scalar() or ""
             last_states = connection.execute(_LAST_STATES).all()
         jobs: dict[str, list[str]] = {}
         for job_id, places in sorted(json.loads(f"[{pairs}]"), key=lambda pair: pair[0]):
             for place in places:
                 jobs.setdefault(place["node_id"], []).append(job_id)
-        for job_id, attempt, turn in last_states:  # such a node must not count as drained
+        # A node that keeps the last copy of a job's state must not count as drained.
+        for job_id, attempt, turn in last_states:
             copy = json.loads(turn)["copy"]
             if copy["attempt"] == attempt:
                 jobs.setdefault(copy["last_state_on"], []).append(job_id)
         return jobs
 
     def history(self, name: str | None, limit: int) -> list[NodeEventRecord]:
+        """Return the newest events of a node, or (None) of the cluster, oldest first."""
         query = (
             select(NODE_EVENTS)
             .where(NODE_EVENTS.c.node == escape_column(name))
@@ -166,8 +175,8 @@ class SqlNodes:
         )
         with read_transaction(self._engine) as connection:
             return [
-                NodeEventRecord(e.node, e.at, e.reason, e.message, e.actor)
-                for e in reversed(connection.execute(query).all())
+                NodeEventRecord(row.node, row.at, row.reason, row.message, row.actor)
+                for row in reversed(connection.execute(query).all())
             ]
 
     def usage(self, names: Sequence[str]) -> dict[str, Usage]:
@@ -197,13 +206,17 @@ class SqlNodes:
             add_hours(connection, hours)
 
     def save(self, plan: NodePlan, fence: int | None) -> None:
+        """Save a plan's records, alarms and events. Raises VersionConflictError, LeaseLost.
+
+        ``fence`` is None for a person's request, which then wakes the leading server.
+        """
         with write_transaction(self._engine) as connection:
             if fence is None:
                 wake_servers(connection)
             else:
                 guard_lease(connection, fence)
             for change in plan.changes:
-                _write(connection, change.record)
+                _write_record(connection, change.record)
                 if change.former:
                     _move_history(connection, change.former, change.record.name)
             for record in plan.forget:
@@ -218,16 +231,8 @@ class SqlNodes:
                 [{"key": key, "value": json.dumps(at)} for key, at in plan.alarms.items()],
                 ("key",),
             )
-            events = plan.all_events
-            if events:
-                connection.execute(
-                    insert(NODE_EVENTS), [encode_row(NODE_EVENTS, event) for event in events]
-                )
-                connection.execute(
-                    delete(NODE_EVENTS).where(NODE_EVENTS.c.at < events[0].at - HISTORY_S)
-                )
-                add_notifications(connection, build_node_notifications(events))
-                add_entries(connection, audit_automatic_cordons(events))
+            _add_events(connection, plan.all_events)
+        # Cache what was written, so that the next read need not parse it.
         saved = [
             replace(change.record, version=change.record.version + 1) for change in plan.changes
         ]
@@ -236,16 +241,23 @@ class SqlNodes:
         }
 
 
-def _write(connection: Connection, record: NodeRecord) -> None:
+def _add_events(connection: Connection, events: Sequence[NodeEventRecord]) -> None:
+    """Insert events with their notifications and audit entries, and drop the expired history."""
+    if not events:
+        return
+    connection.execute(insert(NODE_EVENTS), [encode_row(NODE_EVENTS, event) for event in events])
+    connection.execute(delete(NODE_EVENTS).where(NODE_EVENTS.c.at < events[0].at - HISTORY_S))
+    add_notifications(connection, build_node_notifications(events))
+    add_entries(connection, audit_automatic_cordons(events))
+
+
+def _write_record(connection: Connection, record: NodeRecord) -> None:
+    """Save a record with its next version. Raises VersionConflictError if its row has changed."""
     columns = encode_row(NODES, record) | {"version": record.version + 1}
     if record.version:
-        written = (
-            connection.execute(
-                _UPDATE, columns | {"node": record.name, "read": record.version}
-            ).rowcount
-            == 1
-        )
-    else:
+        parameters = columns | {"node": record.name, "read": record.version}
+        written = connection.execute(_UPDATE, parameters).rowcount == 1
+    else:  # it was never saved
         written = insert_new(connection, NODES, [columns], ("name",))
     if not written:
         raise VersionConflictError(f"node {record.name} has changed since version {record.version}")
@@ -265,18 +277,16 @@ def _move_history(connection: Connection, former: Sequence[NodeRecord], name: st
         connection.execute(
             update(NODE_EVENTS).where(NODE_EVENTS.c.node == record.name).values(node=name)
         )
-        if (
-            connection.execute(
-                delete(NODES).where(NODES.c.name == record.name, NODES.c.version == record.version)
-            ).rowcount
-            != 1
-        ):
+        deleted = connection.execute(
+            delete(NODES).where(NODES.c.name == record.name, NODES.c.version == record.version)
+        )
+        if deleted.rowcount != 1:
             raise VersionConflictError(
                 f"node {record.name} has changed since version {record.version}"
             )
 
 
-def _record(columns: Mapping[str, Any]) -> NodeRecord:
+def _decode_record(columns: Mapping[str, Any]) -> NodeRecord:
     """Parse a row.
 
     A damaged one must neither stop the rules for other nodes nor lose a cordon, so it becomes a
@@ -285,7 +295,9 @@ def _record(columns: Mapping[str, Any]) -> NodeRecord:
     try:
         return _RECORD.validate_python(decode_columns(NODES, columns))
     except ValueError:
-        name, since, wish = columns["name"], columns["seen_since"], Wish(columns["wish"])
+        name = columns["name"]
+        since = columns["seen_since"]
+        wish = Wish(columns["wish"])
         _log.exception(
             "the record of node %s cannot be read; KeepStep starts a new one and keeps any cordon",
             name,
@@ -295,10 +307,6 @@ def _record(columns: Mapping[str, Any]) -> NodeRecord:
             if wish is Wish.SCHEDULABLE
             else NodeCordon(wish, "unknown", "the record with the reason was damaged", since)
         )
-        return NodeRecord(
-            name,
-            Node("", name, "", NodeState.UNREACHABLE, 0, 0, 0, 0, 0, 0),
-            since,
-            columns["version"],
-            manual=cordon,
-        )
+        # It has no id, address or capacity until the next pass observes the node again.
+        blank_node = Node("", name, "", NodeState.UNREACHABLE, 0, 0, 0, 0, 0, 0)
+        return NodeRecord(name, blank_node, since, columns["version"], manual=cordon)

@@ -45,7 +45,7 @@ BATCH = 200
 _TARGET = TypeAdapter(NotificationReceiver)
 _NOTIFICATION = TypeAdapter(Notification)
 _TARGETS = select(TARGETS).order_by(TARGETS.c.name)
-_NEW = select(NOTIFICATIONS).order_by(NOTIFICATIONS.c.id).limit(BATCH)
+_OLDEST_UNDISTRIBUTED = select(NOTIFICATIONS).order_by(NOTIFICATIONS.c.id).limit(BATCH)
 _WAITING = select(DELIVERIES.c.target_id, func.count()).group_by(DELIVERIES.c.target_id)
 
 
@@ -54,25 +54,24 @@ def add_notifications(connection: Connection, notifications: Sequence[Notificati
 
     Those about a node learn here which projects they affect, before jobs move away.
     """
-    if notifications:
-        users = (
-            _users_of_nodes(connection, notifications[0].at - AFFECTED_S)
-            if any(notification.node for notification in notifications)
-            else {}
-        )
-        complete = (
-            replace(notification, affected=tuple(sorted(users.get(notification.node, ()))))
-            for notification in notifications
-        )
-        connection.execute(
-            insert(NOTIFICATIONS),
-            [encode_row(NOTIFICATIONS, notification) for notification in complete],
-        )
+    if not notifications:
+        return
+    projects_by_node: dict[str | None, set[str]] = {}
+    if any(notification.node for notification in notifications):
+        projects_by_node = _find_projects_by_node(connection, notifications[0].at - AFFECTED_S)
+    rows = []
+    for notification in notifications:
+        affected = tuple(sorted(projects_by_node.get(notification.node, ())))
+        rows.append(encode_row(NOTIFICATIONS, replace(notification, affected=affected)))
+    connection.execute(insert(NOTIFICATIONS), rows)
 
 
-def _users_of_nodes(connection: Connection, since: float) -> dict[str | None, set[str]]:
-    """Return by node the projects with a target whose jobs ran or failed there."""
-    recent = (
+def _find_projects_by_node(connection: Connection, since: float) -> dict[str | None, set[str]]:
+    """Return by node name the projects whose jobs ran or failed there since a Unix time.
+
+    Only projects that have a target count.
+    """
+    job_conditions = (
         JOBS.c.project.in_(select(TARGETS.c.project)),
         or_(JOBS.c.ended_at.is_(None), JOBS.c.ended_at > since),
     )
@@ -87,15 +86,15 @@ def _users_of_nodes(connection: Connection, since: float) -> dict[str | None, se
         .join_from(JOBS, INCIDENTS)
         .where(INCIDENTS.c.at >= since)
     )
-    users: dict[str | None, set[str]] = {}
-    for project, places in connection.execute(ran.where(*recent).distinct()):
+    projects: dict[str | None, set[str]] = {}
+    for project, places in connection.execute(ran.where(*job_conditions).distinct()):
         for place in from_json(places):
-            users.setdefault(place.get("name", ""), set()).add(project)
+            projects.setdefault(place.get("name", ""), set()).add(project)
     for project, name in connection.execute(
-        failed.where(*recent, INCIDENTS.c.blamed_node_name.is_not(None)).distinct()
+        failed.where(*job_conditions, INCIDENTS.c.blamed_node_name.is_not(None)).distinct()
     ):
-        users.setdefault(name, set()).add(project)
-    return users
+        projects.setdefault(name, set()).add(project)
+    return projects
 
 
 class SqlOutbox:
@@ -122,24 +121,20 @@ class SqlOutbox:
             lock_creator(connection, target.created_with, Permission.OPERATE)
             # With this lock, the project is not removed meanwhile. A later one of that name would
             # inherit the target.
-            project = (
+            lock_project = (
                 select(PROJECTS.c.name).where(PROJECTS.c.name == target.project).with_for_update()
             )
             if (
                 target.project not in (ALL_PROJECTS, DEFAULT_PROJECT)
-                and connection.execute(project).first() is None
+                and connection.execute(lock_project).first() is None
             ):
                 raise RefusedError(
                     "project_not_found",
                     f"project {target.project} does not exist; see `keepstep project list`",
                     "project",
                 )
-            if (
-                connection.execute(
-                    select(func.count()).where(TARGETS.c.name != SETTING)
-                ).scalar_one()
-                >= MAX_TARGETS
-            ):
+            count_targets = select(func.count()).where(TARGETS.c.name != SETTING)
+            if connection.execute(count_targets).scalar_one() >= MAX_TARGETS:
                 raise RefusedError(
                     "too_many_targets",
                     f"there are {MAX_TARGETS} targets, which is the limit; remove one first",
@@ -182,7 +177,7 @@ class SqlOutbox:
                 _NOTIFICATION.validate_python(
                     decode_columns(NOTIFICATIONS, name_columns(NOTIFICATIONS, columns))
                 )
-                for columns in connection.execute(_NEW)
+                for columns in connection.execute(_OLDEST_UNDISTRIBUTED)
             ]
         if not notifications:
             return
@@ -192,10 +187,10 @@ class SqlOutbox:
                 connection, _TARGETS.with_for_update(read=True, key_share=True)
             )
             rows = [
-                encode_row(DELIVERIES, notification) | {"target_id": t.id}
+                encode_row(DELIVERIES, notification) | {"target_id": target.id}
                 for notification in notifications
-                for t in targets
-                if t.wants(notification)
+                for target in targets
+                if target.wants(notification)
             ]
             if rows:
                 connection.execute(insert(DELIVERIES), rows)
@@ -222,7 +217,7 @@ class SqlOutbox:
         if notifications:
             with write_transaction(self._engine) as connection:
                 guard_lease(connection, fence)
-                _remove(connection, target, notifications)
+                _remove_deliveries(connection, target, notifications)
 
     def save_result(
         self,
@@ -238,19 +233,18 @@ class SqlOutbox:
         with write_transaction(self._engine) as connection:
             if fence is not None:
                 guard_lease(connection, fence)
-            for known in _read_receivers(
-                connection, _TARGETS.where(TARGETS.c.id == target.id).with_for_update()
-            ):
-                changed = replace(known, health=result.added_to(known.health, digest.keys))
+            lock_target = _TARGETS.where(TARGETS.c.id == target.id).with_for_update()
+            for stored in _read_receivers(connection, lock_target):  # none if it was removed
+                changed = replace(stored, health=result.added_to(stored.health, digest.keys))
                 connection.execute(
                     update(TARGETS).where(TARGETS.c.id == target.id),
                     encode_row(TARGETS, changed, ("health",)),
                 )
             if result.is_final or not result.error:
-                _remove(connection, target, digest.parts)
+                _remove_deliveries(connection, target, digest.parts)
 
 
-def _remove(
+def _remove_deliveries(
     connection: Connection, target: NotificationReceiver, notifications: Sequence[Notification]
 ) -> None:
     for notification in notifications:

@@ -38,7 +38,7 @@ _ENDED_WITH_GROUP = select(func.aggregate_strings(ATTEMPTS.c.job_id, ",")).where
 )
 _LISTING = select(_STAMPS.scalar_subquery(), _ENDED_WITH_GROUP.scalar_subquery())
 # Thousands of members may wait at a rung, and the reconciler has nothing to do for them.
-_RESTS = and_(
+_RESTS_AT_RUNG = and_(
     JOBS.c.state == JobState.SUSPENDED.value,
     JOBS.c.desired != DesiredJobState.CANCEL.value,
     JOBS.c.stop_at.is_not(None),
@@ -53,7 +53,7 @@ _ROWS = (
         and_(ATTEMPTS.c.job_id == JOBS.c.id, ATTEMPTS.c.number == JOBS.c.attempt),
         isouter=True,
     )
-    .where(JOBS.c.id.in_(bindparam("ids", expanding=True)), ~_IS_SET, ~_RESTS)
+    .where(JOBS.c.id.in_(bindparam("ids", expanding=True)), ~_IS_SET, ~_RESTS_AT_RUNG)
 )
 
 
@@ -64,7 +64,7 @@ class _CachedJobs:
     ``stamps``: each is "ID STAMP". ``unstamped``: ids of final jobs whose group is not removed yet.
     """
 
-    text: str | None = None
+    stamps_text: str | None = None  # as the database returned them, for a fast comparison
     stamps: frozenset[str] = frozenset()
     unstamped: frozenset[str] = frozenset()
     jobs: dict[str, Job] = field(default_factory=dict)  # oldest first
@@ -74,80 +74,85 @@ class _CachedJobs:
 class OpenJobCache:
     """Caches the reconciler's jobs, and fetches only the rows that have changed.
 
-    Thread-safe, because a read replaces the last one whole, and can start from any
-    earlier one.
+    Thread-safe, because a read replaces the whole cache, and can start from any earlier one.
     """
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._last = _CachedJobs()
+        self._cache = _CachedJobs()
 
     def read(self) -> tuple[list[Job], dict[str, Attempt]]:
         """Return the jobs, oldest first, and their newest attempts.
 
         Unchanged ones are the same objects as before.
         """
-        last = self._last
+        cache = self._cache
         with snapshot_transaction(self._engine) as connection:
-            text, ended = connection.execute(_LISTING).one()
-            stamps = last.stamps if text == last.text else _split(text)
-            unstamped = _split(ended)
-            changed = (
-                set()
-                if stamps is last.stamps
-                else {stamp.partition(" ")[0] for stamp in stamps ^ last.stamps}
-            )
-            changed |= unstamped | last.unstamped
-            rows = _fetch(connection, sorted(changed))
-        if changed:
-            last = self._last = _CachedJobs(
-                text, stamps, unstamped, *_merge(last, changed, unstamped, rows)
-            )
-        return list(last.jobs.values()), dict(last.attempts)
+            stamps_text, unstamped_text = connection.execute(_LISTING).one()
+            stamps = cache.stamps
+            changed_ids = set()
+            if stamps_text != cache.stamps_text:
+                stamps = _split_commas(stamps_text)
+                changed_ids = {stamp.partition(" ")[0] for stamp in stamps ^ cache.stamps}
+            # A job without a stamp cannot show that it has changed, so it is always read.
+            unstamped = _split_commas(unstamped_text)
+            changed_ids |= unstamped | cache.unstamped
+            rows = _fetch_rows(connection, sorted(changed_ids))
+        if changed_ids:
+            jobs, attempts = _merge_changes(cache, changed_ids, unstamped, rows)
+            cache = _CachedJobs(stamps_text, stamps, unstamped, jobs, attempts)
+            self._cache = cache
+        return list(cache.jobs.values()), dict(cache.attempts)
 
 
-def _split(text: str | None) -> frozenset[str]:
+def _split_commas(text: str | None) -> frozenset[str]:
     return frozenset(text.split(",") if text else ())
 
 
-def _fetch(connection: Connection, ids: Sequence[str]) -> list[Any]:
+def _fetch_rows(connection: Connection, ids: Sequence[str]) -> list[Any]:
     batches = (ids[first : first + BATCH] for first in range(0, len(ids), BATCH))
     return [
         columns for batch in batches for columns in connection.execute(_ROWS, {"ids": batch}).all()
     ]
 
 
-def _merge(
-    last: _CachedJobs, changed: set[str], unstamped: frozenset[str], rows: Sequence[Any]
+def _merge_changes(
+    cache: _CachedJobs, changed_ids: set[str], unstamped: frozenset[str], rows: Sequence[Any]
 ) -> tuple[dict[str, Job], dict[str, Attempt]]:
-    jobs = dict(last.jobs)
-    gone = set(changed)
+    """Return the cached jobs, oldest first, and their attempts, updated with fresh ``rows``.
+
+    A changed job leaves the cache if it has no row, or if it is final and its group is removed.
+    """
+    jobs = dict(cache.jobs)
+    closed_ids = set(changed_ids)
     attempts = {
-        job_id: attempt for job_id, attempt in last.attempts.items() if job_id not in changed
+        job_id: attempt for job_id, attempt in cache.attempts.items() if job_id not in changed_ids
     }
     is_sorted = True
-    for job, attempt in filter(None, map(_decode, rows)):
+    for job, attempt in filter(None, map(_decode_job_and_attempt, rows)):
         if job.state.final and job.id not in unstamped:
             continue
+        # Replacing a job keeps the order of the dict. A new one may belong anywhere.
         is_sorted = is_sorted and job.id in jobs and jobs[job.id].created_at == job.created_at
         jobs[job.id] = job
-        gone.remove(job.id)
+        closed_ids.remove(job.id)
         if attempt is not None:
             attempts[job.id] = attempt
-    for job_id in gone:
+    for job_id in closed_ids:
         jobs.pop(job_id, None)
     if not is_sorted:
         jobs = {job.id: job for job in sorted(jobs.values(), key=attrgetter("created_at", "id"))}
     return jobs, {job_id: attempts[job_id] for job_id in jobs if job_id in attempts}
 
 
-def _decode(columns: Sequence[Any]) -> tuple[Job, Attempt | None] | None:
-    width = len(JOBS.columns)
+def _decode_job_and_attempt(columns: Sequence[Any]) -> tuple[Job, Attempt | None] | None:
+    """Return the job in a row of ``_ROWS`` and its newest attempt; None if they are unreadable."""
+    job_width = len(JOBS.columns)
     try:
-        job = decode_row(Job, JOBS, name_columns(JOBS, columns[:width]))
-        return job, decode_row(
-            Attempt, ATTEMPTS, name_columns(ATTEMPTS, columns[width:])
-        ) if columns[width] is not None else None
+        job = decode_row(Job, JOBS, name_columns(JOBS, columns[:job_width]))
+        if columns[job_width] is None:  # the outer join found no attempt
+            return job, None
+        return job, decode_row(Attempt, ATTEMPTS, name_columns(ATTEMPTS, columns[job_width:]))
     except UnreadableRecordError as error:
         _log.exception(
             "%s; KeepStep ignores this job until the record is repaired",

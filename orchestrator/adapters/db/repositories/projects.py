@@ -33,7 +33,7 @@ from orchestrator.core.model.states import AttemptState, JobState
 
 _PROJECT = TypeAdapter(Project)
 _ALL = select(PROJECTS).order_by(PROJECTS.c.name)
-_LIVE = ATTEMPTS.c.state.in_(
+_IS_LIVE_ATTEMPT = ATTEMPTS.c.state.in_(
     [state.value for state in AttemptState if state is not AttemptState.ENDED]
 )
 
@@ -48,28 +48,27 @@ class SqlProjects:
         self._engine = engine
 
     def all(self) -> dict[str, Project]:
+        """Return all projects by name. The default project exists even without a row."""
         with read_transaction(self._engine) as connection:
-            found = [
+            stored = [
                 _PROJECT.validate_python(decode_columns(PROJECTS, name_columns(PROJECTS, columns)))
                 for columns in connection.execute(_ALL)
             ]
         return {DEFAULT_PROJECT: Project(DEFAULT_PROJECT)} | {
-            project.name: project for project in found
+            project.name: project for project in stored
         }
 
     def of_job(self, job_id: str) -> Project | None:
         """Return the project of a job; None if there is no such job."""
-        for (name,) in self._rows(select(JOBS.c.project).where(JOBS.c.id == job_id)):
+        for (name,) in self._read_rows(select(JOBS.c.project).where(JOBS.c.id == job_id)):
             return self.all().get(name, Project(name))
         return None
 
     def save(self, project: Project, changed: Collection[str]) -> None:
         """Add a project, or write its ``changed`` fields."""
         with write_transaction(self._engine) as connection:
-            if (
-                not insert_new(connection, PROJECTS, [encode_row(PROJECTS, project)], ("name",))
-                and changed
-            ):
+            is_new = insert_new(connection, PROJECTS, [encode_row(PROJECTS, project)], ("name",))
+            if changed and not is_new:
                 connection.execute(
                     update(PROJECTS).where(PROJECTS.c.name == project.name),
                     encode_row(PROJECTS, project, changed),
@@ -81,15 +80,16 @@ class SqlProjects:
 
         If it has none, give it one of ``uids`` that no project ever had; None if all are used.
         """
-        # Or other installations on the same machines, and restored backups, would choose the same.
+        # Start at a random uid. Otherwise other installations on the same machines, and restored
+        # backups, would choose the same ones.
         start = randbelow(len(uids))
         with write_transaction(self._engine) as connection:
             insert_new(connection, PROJECTS, [encode_row(PROJECTS, Project(name))], ("name",))
-            known: int | None = connection.execute(
+            current_uid: int | None = connection.execute(
                 select(PROJECTS.c.uid).where(PROJECTS.c.name == name).with_for_update()
             ).scalar()
-            if known is not None:
-                return known
+            if current_uid is not None:
+                return current_uid
             for uid in chain(uids[start:], uids[:start]):
                 # This record outlives the project, as its files on the nodes do.
                 if insert_new(connection, META, [{"key": f"uid:{uid}", "value": name}], ("key",)):
@@ -114,7 +114,7 @@ class SqlProjects:
         query = select(JOBS.c.project, JOBS.c.state, func.count()).where(
             or_(JOBS.c.kind == "job", JOBS.c.ended_at.is_not(None))
         )
-        for project, state, count in self._rows(query.group_by(JOBS.c.project, JOBS.c.state)):
+        for project, state, count in self._read_rows(query.group_by(JOBS.c.project, JOBS.c.state)):
             counts.setdefault(project, Counter())[JobState(state)] = count
         return counts
 
@@ -123,27 +123,21 @@ class SqlProjects:
         query = select(JOBS.c.project, ATTEMPTS.c.nodes, ATTEMPTS.c.gpus_per_node).join(
             JOBS, JOBS.c.id == ATTEMPTS.c.job_id
         )
-        found = self._rows(query.where(_LIVE, ATTEMPTS.c.gpus_per_node > 0))
+        rows = self._read_rows(query.where(_IS_LIVE_ATTEMPT, ATTEMPTS.c.gpus_per_node > 0))
         return [
             (project, place["node_id"], gpus)
-            for project, nodes, gpus in found
+            for project, nodes, gpus in rows
             for place in from_json(nodes)
         ]
 
     def jobs_without_memory_limit(self) -> list[str]:
-        """Return the ids of some jobs that hold nodes, one of which could not enforce
-        their memory.
-        """
-        said = exists().where(
+        """Return up to three ids of running jobs whose memory limit a node could not enforce."""
+        has_warning = exists().where(
             EVENTS.c.job_id == ATTEMPTS.c.job_id,
             EVENTS.c.reason == str(EventReason.MEMORY_NOT_LIMITED),
         )
-        return [
-            job_id
-            for (job_id,) in self._rows(
-                select(ATTEMPTS.c.job_id).where(_LIVE, said).order_by(ATTEMPTS.c.job_id).limit(3)
-            )
-        ]
+        query = select(ATTEMPTS.c.job_id).where(_IS_LIVE_ATTEMPT, has_warning)
+        return [job_id for (job_id,) in self._read_rows(query.order_by(ATTEMPTS.c.job_id).limit(3))]
 
     # An owner is "user:NAME" or "project:NAME". An item is the sha256 of a bundle, or the id of an
     # upload.
@@ -156,20 +150,23 @@ class SqlProjects:
 
     def owners(self, item: str) -> set[str]:
         return {
-            owner for (owner,) in self._rows(select(OWNERS.c.owner).where(OWNERS.c.item == item))
+            owner
+            for (owner,) in self._read_rows(select(OWNERS.c.owner).where(OWNERS.c.item == item))
         }
 
     def items_of(self, owners: Collection[str]) -> set[str]:
         return {
-            item for (item,) in self._rows(select(OWNERS.c.item).where(OWNERS.c.owner.in_(owners)))
+            item
+            for (item,) in self._read_rows(select(OWNERS.c.item).where(OWNERS.c.owner.in_(owners)))
         }
 
     def forget(self, items: Collection[str]) -> None:
+        """Drop the owners and the counted bytes of bundles or uploads that were deleted."""
         if items:
             with write_transaction(self._engine) as connection:
                 connection.execute(delete(OWNERS).where(OWNERS.c.item.in_(items)))
                 connection.execute(delete(STORED_ITEMS).where(STORED_ITEMS.c.item.in_(items)))
 
-    def _rows(self, query: Any) -> list[Any]:
+    def _read_rows(self, query: Any) -> list[Any]:
         with read_transaction(self._engine) as connection:
             return list(connection.execute(query))

@@ -87,25 +87,23 @@ class JobQueries:
         return SqlFeed(self._engine, self._visible)
 
     def job(self, ref: str, project: str | None = None) -> Job | None:
-        """Load and authorize a job: the one with this id, else the newest with this name in
-        ``project``; active jobs win.
+        """Load and authorize a job by its id or name, or return None.
 
-        Jobs that the principal may not view do not exist. Raises ForbiddenError if it lacks the
-        request's permission for the job. Without ``project``, raises RefusedError
-        ``ambiguous_name`` if several projects have the name.
+        A name means the newest job with that name in ``project``, and active jobs win. Jobs that
+        the principal may not view do not exist. Raises ForbiddenError if it lacks the request's
+        permission for the job. Without ``project``, raises RefusedError ``ambiguous_name`` if
+        several projects have the name.
         """
-        if escape_column(ref) != ref:
+        if escape_column(ref) != ref:  # no id or name has characters that a database rejects
             return None
         by_id = _BY_ID.where(*self._visible) if self._visible else _BY_ID
         with read_transaction(self._engine) as connection:
-            found = connection.execute(by_id, {"ref": ref}).first() or self._find_by_name(
-                connection, ref, project
-            )
-        return (
-            None
-            if found is None
-            else self._authorized(decode_row(Job, JOBS, name_columns(JOBS, found)))
-        )
+            row = connection.execute(by_id, {"ref": ref}).first()
+            if row is None:
+                row = self._find_by_name(connection, ref, project)
+        if row is None:
+            return None
+        return self._authorize(decode_row(Job, JOBS, name_columns(JOBS, row)))
 
     def _find_by_name(
         self, connection: Connection, name: str, project: str | None
@@ -123,20 +121,19 @@ class JobQueries:
 
     def results_of(self, job: Job) -> Job:
         """Return the best member of a sweep, and any other job itself."""
-        return (
-            job
-            if job.results_id == job.id
-            else self._one(Job, JOBS, select(JOBS).where(JOBS.c.id == job.results_id)) or job
-        )
+        if job.results_id == job.id:
+            return job
+        best_member = self._read_one(Job, JOBS, select(JOBS).where(JOBS.c.id == job.results_id))
+        return best_member or job
 
-    def _authorized(self, job: Job) -> Job:
+    def _authorize(self, job: Job) -> Job:
         self.principal.audit(target=job.id, project=job.project)
         self.principal.require(job.project)
         return job
 
     def active(self, name: str) -> list[str]:
         """Return the ids of active jobs with this name, newest first, at most 20."""
-        if escape_column(name) != name:
+        if escape_column(name) != name:  # no name has characters that a database rejects
             return []
         query = select(JOBS.c.id).where(
             JOBS.c.name == name, JOBS.c.state.in_(OPEN_STATES), *self._visible
@@ -195,10 +192,10 @@ class JobQueries:
     def suspending_operator(self, job: Job) -> str | None:
         """Return an operator who has suspended the job, its set, or one of its members."""
         related = JOBS.c.id.in_([job.id, job.member_of]) | (JOBS.c.member_of == job.id)
-        found = self._rows(
+        rows = self._rows(
             select(JOBS.c.suspended_by).where(related, JOBS.c.suspended_by.is_not(None)).limit(1)
         )
-        return found[0].suspended_by if found else None
+        return rows[0].suspended_by if rows else None
 
     def jobs_by_id(self, job_ids: Collection[str]) -> dict[str, Job]:
         """Return these jobs, as far as the principal may view them."""
@@ -229,14 +226,14 @@ class JobQueries:
 
     def incident_steps(self, job_ids: Collection[str]) -> dict[str, list[int]]:
         """Return the steps at which each job had incidents."""
-        # Much faster than a row for each.
+        # One text for each job is much faster than a row for each incident.
         steps = func.aggregate_strings(INCIDENTS.c.last_step.cast(Text), " ")
         query = (
             select(INCIDENTS.c.job_id, steps)
             .where(INCIDENTS.c.job_id.in_(job_ids))
             .group_by(INCIDENTS.c.job_id)
         )
-        return {job_id: [*map(int, found.split())] for job_id, found in self._rows(query) if found}
+        return {job_id: [*map(int, text.split())] for job_id, text in self._rows(query) if text}
 
     def attempts(self, job_id: str, *, brief: bool = False) -> list[Attempt]:
         """Return all attempts, oldest first.
@@ -253,7 +250,7 @@ class JobQueries:
         )
 
     def attempt(self, job_id: str, number: int) -> Attempt | None:
-        return self._one(
+        return self._read_one(
             Attempt,
             ATTEMPTS,
             select(ATTEMPTS).where(
@@ -270,6 +267,7 @@ class JobQueries:
         """Return the newest attempt in which a rank measured its steps."""
         query = select(ATTEMPTS).where(
             ATTEMPTS.c.job_id == escape_column(job_id),
+            # Search the JSON as text. Without measurements, this field is null.
             ATTEMPTS.c.ranks.contains('"recent_times":{'),
         )
         found = self._rows(query.order_by(ATTEMPTS.c.number.desc()).limit(1))
@@ -281,7 +279,7 @@ class JobQueries:
         query = select(INCIDENTS).filter_by(
             job_id=escape_column(job_id), attempt=attempt, generation=generation, number=number
         )
-        return self._one(Incident, INCIDENTS, query)
+        return self._read_one(Incident, INCIDENTS, query)
 
     def brief_incidents(self, job_id: str) -> list[Incident]:
         """Return all incidents, oldest first, without excerpts and stacks."""
@@ -294,13 +292,13 @@ class JobQueries:
         self, job_id: str, limit: int, after: str | None
     ) -> tuple[list[Incident], str | None]:
         """Return a page of incidents, oldest first, and the next cursor. Raises BadCursorError."""
-        return self._history("incidents", Incident, INCIDENTS, job_id, limit, after)
+        return self._read_history_page("incidents", Incident, INCIDENTS, job_id, limit, after)
 
     def events(
         self, job_id: str, limit: int, after: str | None, *, newest_first: bool = False
     ) -> tuple[list[JobEvent], str | None]:
         """Return a page of events and the next cursor. Raises BadCursorError."""
-        return self._history(
+        return self._read_history_page(
             "events", JobEvent, EVENTS, job_id, limit, after, newest_first=newest_first
         )
 
@@ -316,10 +314,11 @@ class JobQueries:
     def warnings(self, job_ids: Collection[str]) -> dict[str, list[JobEvent]]:
         """Return by job id the events that say that a resume is or will be wrong, oldest first."""
         by_job: dict[str, list[JobEvent]] = {job_id: [] for job_id in job_ids}
-        found = self._rows(_WARNINGS, ids=[*by_job])
-        # With ORDER BY, the database may prefer the index that reads all events of a job.
+        rows = self._rows(_WARNINGS, ids=[*by_job])
+        # Sort here. With ORDER BY, the database may prefer the index that reads all of a job's
+        # events.
         for event in sorted(
-            decode_readable_rows(JobEvent, EVENTS, found), key=lambda event: event.id or 0
+            decode_readable_rows(JobEvent, EVENTS, rows), key=lambda event: event.id or 0
         ):
             by_job[event.job_id].append(event)
         return by_job
@@ -331,7 +330,7 @@ class JobQueries:
 
         Raises BadCursorError.
         """
-        return self._history(
+        return self._read_history_page(
             "checkpoints", TrackedCheckpoint, CHECKPOINTS, job_id, limit, after, newest_first=True
         )
 
@@ -343,13 +342,13 @@ class JobQueries:
         query = query.order_by(CHECKPOINTS.c.attempt.desc(), CHECKPOINTS.c.generation.desc()).limit(
             1
         )
-        return self._one(TrackedCheckpoint, CHECKPOINTS, query)
+        return self._read_one(TrackedCheckpoint, CHECKPOINTS, query)
 
     def figures(self) -> JobMetrics:
         """Return figures over all jobs for ``/metrics``."""
         return read_job_metrics(self._engine)
 
-    def _history(
+    def _read_history_page(
         self,
         kind: str,
         cls: type[T],
@@ -360,21 +359,25 @@ class JobQueries:
         *,
         newest_first: bool = False,
     ) -> tuple[list[T], str | None]:
+        """Return a page of a job's rows in ``table`` as ``cls``, and the next cursor.
+
+        ``kind`` names the list in its cursors. Raises BadCursorError.
+        """
         query = select(table).where(table.c.job_id == escape_column(job_id))
         if after is not None:
-            (last,) = cursors.decode_cursor(kind, after, (int,))
-            query = query.where(table.c.id < last if newest_first else table.c.id > last)
-        found = self._rows(
+            (last_id,) = cursors.decode_cursor(kind, after, (int,))
+            query = query.where(table.c.id < last_id if newest_first else table.c.id > last_id)
+        rows = self._rows(
             query.order_by(table.c.id.desc() if newest_first else table.c.id).limit(limit + 1)
         )
-        following = (
-            cursors.encode_cursor(kind, (found[limit - 1].id,)) if len(found) > limit else None
+        next_cursor = (
+            cursors.encode_cursor(kind, (rows[limit - 1].id,)) if len(rows) > limit else None
         )
-        return decode_readable_rows(cls, table, found[:limit]), following
+        return decode_readable_rows(cls, table, rows[:limit]), next_cursor
 
-    def _one(self, cls: type[T], table: Table, query: Executable) -> T | None:
-        found = self._rows(query)
-        return decode_row(cls, table, name_columns(table, found[0])) if found else None
+    def _read_one(self, cls: type[T], table: Table, query: Executable) -> T | None:
+        rows = self._rows(query)
+        return decode_row(cls, table, name_columns(table, rows[0])) if rows else None
 
     def _rows(self, query: Executable, **parameters: Any) -> Sequence[Any]:
         with read_transaction(self._engine) as connection:

@@ -39,7 +39,7 @@ from orchestrator.errors import SourceDeletedError
 from workers.contract.messages import Origin
 
 _ACTIVE = JOBS.c.state.not_in(FINAL_STATES)
-_HOLDS = or_(
+_STILL_HOLDS = or_(
     and_(
         REFERENCES.c.kind == ReferenceKind.START_FROM.value,
         _ACTIVE,
@@ -110,7 +110,9 @@ class SqlReferences:
     def list_needed_sources(self) -> set[str]:
         with read_transaction(self._engine) as connection:
             return set(
-                connection.scalars(select(REFERENCES.c.source).join(JOBS).where(_HOLDS).distinct())
+                connection.scalars(
+                    select(REFERENCES.c.source).join(JOBS).where(_STILL_HOLDS).distinct()
+                )
             )
 
     def find_checkpoint_dependents(self, job_id: str, url: str) -> list[DependentJob]:
@@ -196,7 +198,10 @@ def lock_sources(connection: Connection, references: Collection[DataReference], 
 
 
 def _lock_upload(connection: Connection, upload_id: str) -> None:
-    """An upload has no row to lock. SQLite needs no lock, because it has one writer at a time."""
+    """Lock an upload until the transaction ends.
+
+    It has no row, so PostgreSQL takes an advisory lock. SQLite has only one writer at a time.
+    """
     if connection.dialect.name == "postgresql":
         connection.execute(select(func.pg_advisory_xact_lock(func.hashtext(upload_id))))
 
@@ -212,6 +217,7 @@ def _require_upload(connection: Connection, upload_id: str) -> None:
 
 
 def _require_ended(connection: Connection, reference: DataReference) -> None:
+    """Raise InvalidSpecError if the referenced job is active, so it may prune its checkpoints."""
     state = connection.scalar(select(JOBS.c.state).filter_by(id=reference.source))
     if state not in FINAL_STATES:
         raise InvalidSpecError(
@@ -220,22 +226,25 @@ def _require_ended(connection: Connection, reference: DataReference) -> None:
 
 
 def _require_pin(connection: Connection, reference: DataReference) -> None:
-    """A coordinator prunes without the database.
+    """Raise InvalidSpecError if a reference names an unpinned checkpoint of an active job.
 
-    So a reference to an active job's checkpoint needs a pin, which it then holds.
+    A coordinator prunes without asking the database, so only a pin protects such a checkpoint. The
+    reference then holds that pin.
     """
     parsed = parse_folder_name(reference.checkpoint)
-    if parsed is None:
+    if parsed is None:  # it names no single checkpoint
         return
     job_id = reference.source
-    step = parsed[0]
+    step, _, _ = parsed
     state = connection.scalar(select(JOBS.c.state).filter_by(id=job_id))
-    pinned = connection.scalars(
+    pinned_urls = connection.scalars(
         select(CHECKPOINTS.c.url)
         .filter_by(job_id=job_id)
         .where(CHECKPOINTS.c.pinned_at.is_not(None))
     ).all()
-    if state not in FINAL_STATES and reference.checkpoint not in map(posixpath.basename, pinned):
+    if state not in FINAL_STATES and reference.checkpoint not in map(
+        posixpath.basename, pinned_urls
+    ):
         raise InvalidSpecError(
             FieldError(reference.kind.value, explain_missing_pin(job_id, str(state), step))
         )
@@ -253,6 +262,7 @@ def find_job_dependents(connection: Connection, job_id: str) -> list[DependentJo
 
 
 def _list_sweeps_won(connection: Connection, job_id: str) -> list[str]:
+    """Return the ids of the sweeps whose best member is this job."""
     query = select(JOBS.c.id, JOBS.c.set_state).join(MEMBERS).where(MEMBERS.c.job_id == job_id)
     winners = {
         set_id: _SET_STATE.validate_json(state).best for set_id, state in connection.execute(query)
@@ -263,6 +273,7 @@ def _list_sweeps_won(connection: Connection, job_id: str) -> list[str]:
 
 
 def _names_checkpoint(job_id: str, url: str) -> ColumnElement[bool]:
+    """Return the SQL condition for references to the job's checkpoint at ``url``."""
     return and_(
         REFERENCES.c.source == job_id,
         REFERENCES.c.checkpoint == escape_column(posixpath.basename(url)),
@@ -273,7 +284,7 @@ def _find_dependents(connection: Connection, condition: ColumnElement[bool]) -> 
     query = (
         select(JOBS.c.id, JOBS.c.project, REFERENCES.c.kind)
         .join(REFERENCES)
-        .where(condition, _HOLDS)
+        .where(condition, _STILL_HOLDS)
     )
     rows = connection.execute(query.order_by(*_SETS_FIRST, REFERENCES.c.kind))
     return [DependentJob(job_id, project, ReferenceKind(kind)) for job_id, project, kind in rows]

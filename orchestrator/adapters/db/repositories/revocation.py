@@ -53,21 +53,24 @@ def revoke_beyond_role(connection: Connection, user: UserRecord) -> list[str]:
 
     Returns like ``revoke_tokens``.
     """
-    own = connection.scalars(select(TOKENS.c.id).where(TOKENS.c.user == user.name)).all()
+    own_token_ids = connection.scalars(select(TOKENS.c.id).where(TOKENS.c.user == user.name)).all()
     ended = []
+    # Only an admin may create tokens for others, or tokens that outlive their creator.
     if Permission.ADMINISTER not in TABLE[user.role]:
         ended += revoke_tokens(
-            connection, TOKENS.c.created_with.in_(_inline(own)) & (TOKENS.c.user != user.name)
+            connection,
+            TOKENS.c.created_with.in_(_inline(own_token_ids)) & (TOKENS.c.user != user.name),
         )
-        _expire_with_creators(connection, own)
+        _expire_with_creators(connection, own_token_ids)
     if Permission.OPERATE not in TABLE[user.role]:
-        ended += _remove_receivers(connection, own)
+        ended += _remove_receivers(connection, own_token_ids)
     return ended
 
 
 def forget_expired(connection: Connection, before: float) -> None:
-    """Delete tokens that expired ``before`` (Unix seconds), unless they link their user to a token
-    or a target.
+    """Delete the tokens that expired ``before`` a Unix time.
+
+    Keep those that have created a token or a target, because they link their user to it.
     """
     creators = [
         select(table.c.created_with).where(table.c.created_with.is_not(None))
@@ -79,20 +82,25 @@ def forget_expired(connection: Connection, before: float) -> None:
 
 
 def _expire_with_creators(connection: Connection, creator_ids: Sequence[str]) -> None:
+    """Let no token that came from ``creator_ids`` expire later than the token that created it."""
     creator = TOKENS.alias()
-    limit = (
+    creator_expires_at = (
         select(creator.c.expires_at).where(creator.c.id == TOKENS.c.created_with).scalar_subquery()
     )
     shorten = (
         update(TOKENS)
-        .where(TOKENS.c.created_with.in_(_inline(creator_ids)), TOKENS.c.expires_at > limit)
-        .values(expires_at=limit)
+        .where(
+            TOKENS.c.created_with.in_(_inline(creator_ids)),
+            TOKENS.c.expires_at > creator_expires_at,
+        )
+        .values(expires_at=creator_expires_at)
     )
     while connection.execute(shorten).rowcount:  # each round reaches one more generation
         pass
 
 
 def _remove_receivers(connection: Connection, token_ids: Sequence[str]) -> list[str]:
+    """Delete the targets that these tokens have created, and return a description of each."""
     chosen = TARGETS.c.created_with.in_(_inline(token_ids))
     names = connection.scalars(select(TARGETS.c.name).where(chosen)).all()
     connection.execute(delete(TARGETS).where(chosen))

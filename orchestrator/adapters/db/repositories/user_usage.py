@@ -54,10 +54,8 @@ class SqlStoredBytes:
 
 
 def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) -> None:
-    """Raise RefusedError ``too_many_jobs`` or ``storage_limit`` unless the user of a new job
-    may add it.
-    """
-    # So that concurrent submits see each other.
+    """Raise RefusedError ``too_many_jobs`` or ``storage_limit`` if the user may add no such job."""
+    # Lock the user, so that concurrent submits see each other.
     connection.execute(select(USERS.c.name).filter_by(name=job.user).with_for_update())
     added = job.set_state.parallel if job.set_state else 1
     problem = limits.explain_full_queue(job.user, _count_waiting_jobs(connection, job.user), added)
@@ -69,7 +67,9 @@ def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) ->
 
 
 def _count_waiting_jobs(connection: Connection, user: str) -> int:
-    """An active set counts with all members that it may queue at a time, so starting one needs no
+    """Return how many jobs count against a user's limit for the queue.
+
+    An active set counts with all members that it may queue at a time, so starting a member needs no
     check.
     """
     single = select(func.count()).where(
@@ -86,12 +86,13 @@ def _count_waiting_jobs(connection: Connection, user: str) -> int:
 
 
 def _sum_stored_bytes(connection: Connection, user: str) -> float:
-    sent = select(func.sum(STORED_ITEMS.c.bytes)).where(STORED_ITEMS.c.user == user)
+    """Return the bytes of a user's bundles, uploads and checkpoints."""
+    item_bytes = select(func.sum(STORED_ITEMS.c.bytes)).where(STORED_ITEMS.c.user == user)
     # Jobs report these sizes, so a sum of integers could overflow.
     reported = cast(CHECKPOINTS.c.bytes, Double)
-    saved = (
+    checkpoint_bytes = (
         select(func.sum(reported))
         .join_from(JOBS, CHECKPOINTS)
         .where(JOBS.c.user == user, reported > 0)
     )
-    return sum(float(connection.scalar(query) or 0) for query in (sent, saved))
+    return sum(float(connection.scalar(query) or 0) for query in (item_bytes, checkpoint_bytes))

@@ -29,8 +29,9 @@ def resolve_host(host: str) -> str:
     Raises SettingsError unless other machines can reach this one there.
     """
     try:
-        address = str(socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0][4][0])
-        _listen_briefly(address, 0)
+        *_, socket_address = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)[0]
+        address = str(socket_address[0])
+        _listen_briefly(address, port=0)  # fails unless the address is this machine's
     except (OSError, UnicodeError) as error:
         raise SettingsError(
             f"host: {host} is not an address of this machine; {USE_OWN_ADDRESS}"
@@ -49,14 +50,14 @@ def choose_network(state_dir: Path, host: str) -> ClusterNetwork:
     Raises SettingsError if the port is taken.
     """
     wildcard = "::" if ":" in resolve_host(host) else "0.0.0.0"  # Ray listens at all addresses
-    known = load_network(state_dir)
-    if known:
-        if not _is_free(wildcard, known.port):
+    saved = load_network(state_dir)
+    if saved:
+        if not _is_free(wildcard, saved.port):
             raise SettingsError(
-                f"ray: another program has port {known.port}, where joined machines look for the "
+                f"ray: another program has port {saved.port}, where joined machines look for the "
                 "cluster; stop it first"
             )
-        return replace(known, host=host)
+        return replace(saved, host=host)
     for port in PORTS:
         if _is_free(wildcard, port):
             return ClusterNetwork(secrets.token_hex(32), port, host)

@@ -1,5 +1,6 @@
-"""Finds the processes of an embedded cluster on this machine by its mark, and holds the guards of
-the server's port in one of them.
+"""Finds the processes of an embedded cluster on this machine by a mark in their environment.
+
+One of them holds the sockets that guard the server's port while no server runs.
 """
 
 from __future__ import annotations
@@ -27,36 +28,35 @@ def find_head(cluster: ClusterRecord) -> dict[str, psutil.Process]:
 
     The cluster is lost without its control service or this raylet.
     """
-    found = {}
+    head_processes = {}
     for process in list_own_processes(cluster):
         command = read_command_line(process)
-        for name, sign in HEAD.items():
+        for name, argument_suffix in HEAD.items():
             if (
                 command
                 and command[0].endswith(f"/{name}")
-                and any(word.endswith(sign) for word in command)
+                and any(word.endswith(argument_suffix) for word in command)
             ):
-                found[name] = process
-    return found
+                head_processes[name] = process
+    return head_processes
 
 
 def find_raylets(cluster: ClusterRecord) -> dict[int, psutil.Process]:
     """Return the raylets of the nodes, without the head, by node number."""
-    signs = (
-        (process, re.search(r"/sockets/raylet-(\d+)\b", " ".join(read_command_line(process))))
-        for process in list_own_processes(cluster)
-    )
-    return {
-        int(sign[1]): process
-        for process, sign in signs
-        if sign is not None and process.name() == "raylet"
-    }
+    raylets = {}
+    for process in list_own_processes(cluster):
+        # The name of a raylet's socket ends with its node's number.
+        match = re.search(r"/sockets/raylet-(\d+)\b", " ".join(read_command_line(process)))
+        if match is not None and process.name() == "raylet":
+            raylets[int(match[1])] = process
+    return raylets
 
 
 def hold_guards(cluster: ClusterRecord, guards: Sequence[int]) -> None:
-    """Keep these descriptors open in a process of the cluster, instead of the previous server's.
+    """Keep the sockets that guard the server's port open for as long as the cluster runs.
 
-    Raises Unavailable.
+    A sleeping process inherits the descriptors ``guards``, and replaces that of the previous
+    server. Raises Unavailable.
     """
     previous = list_guard_holders(cluster)
     try:
@@ -90,8 +90,9 @@ def kill_all(processes: set[psutil.Process]) -> None:
 
 
 def list_cluster_processes(cluster_id: str) -> set[psutil.Process]:
-    """Return living processes with the cluster's mark, and their descendants, without this process
-    and its ancestors.
+    """Return the living processes with the cluster's mark, and their descendants.
+
+    This process and its ancestors are left out.
     """
     marked: set[psutil.Process] = set()
     for process in psutil.process_iter():
@@ -110,7 +111,7 @@ def list_cluster_processes(cluster_id: str) -> set[psutil.Process]:
 def list_own_processes(cluster: ClusterRecord) -> Iterator[psutil.Process]:
     """Yield the cluster's processes of this user.
 
-    Others can read its id from folder names, so they could fake Ray's processes.
+    Other users can read its id from folder names, so they could fake Ray's processes.
     """
     for process in list_cluster_processes(cluster.id):
         with suppress(psutil.NoSuchProcess):

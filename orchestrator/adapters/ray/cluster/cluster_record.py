@@ -23,27 +23,19 @@ LabelsByNode = Mapping[str, Mapping[str, str]]
 
 @dataclass(frozen=True)
 class ClusterRecord:
-    """An embedded cluster.
-
-    ``address``: host:port. ``temp_dir``: Ray's files. ``nodes``: without the head.
-    ``cpus_per_node``: None means all cores, at least 2. ``labels``: by node name. ``version``: of
-    the KeepStep that started it; 0.1 has left that out.
-    ``certificate``: the path of its PEM file; 0.2 has none. ``gpus_per_node``: None means that the
-    nodes divide all GPUs.
-    ``host``, ``port``: the IP address and port at which other machines join; without them, it stays
-    on loopback.
-    """
+    """An embedded cluster, as the state folder remembers it."""
 
     id: str
-    address: str
+    address: str  # host:port; empty until it has started
     token: str
-    temp_dir: str
-    nodes: int
-    gpus_per_node: int | None = 0
-    cpus_per_node: int | None = None
-    labels: LabelsByNode = field(default_factory=dict)
-    version: str = ""
-    certificate: str = ""
+    temp_dir: str  # for Ray's files
+    nodes: int  # without the head
+    gpus_per_node: int | None = 0  # None: the nodes divide all GPUs
+    cpus_per_node: int | None = None  # None: all cores, at least 2
+    labels: LabelsByNode = field(default_factory=dict)  # by node name
+    version: str = ""  # of the KeepStep that started it; 0.1 has left that out
+    certificate: str = ""  # the path of its PEM file; 0.2 has none
+    # The IP address and port at which other machines join. Without them, it stays on loopback.
     host: str = ""
     port: int = 0
 
@@ -67,16 +59,25 @@ def own_version() -> str:
 
 
 def default_size(last: ClusterRecord, is_joinable: bool) -> ClusterRecord:
-    """Return a cluster that has only a size: that of the ``last`` one.
+    """Return the default size of a new cluster, as a record without an id or address.
 
-    One that opens to other machines gets one node with all GPUs.
+    That is the size of the ``last`` one. But a cluster that opens to other machines for the first
+    time gets one node with all GPUs.
     """
     size = ClusterRecord(
-        "", "", "", "", last.nodes, last.gpus_per_node, last.cpus_per_node, last.labels
+        id="",
+        address="",
+        token="",
+        temp_dir="",
+        nodes=last.nodes,
+        gpus_per_node=last.gpus_per_node,
+        cpus_per_node=last.cpus_per_node,
+        labels=last.labels,
     )
     if not is_joinable:
         return replace(size, nodes=max(1, last.nodes))
-    return size if last.host else replace(size, nodes=1, gpus_per_node=None)
+    was_joinable = bool(last.host)
+    return size if was_joinable else replace(size, nodes=1, gpus_per_node=None)
 
 
 def cluster_folders(cluster: ClusterRecord) -> tuple[Path, ...]:
@@ -94,7 +95,7 @@ def cluster_shm_folder(cluster_id: str) -> Path:
 
 def cluster_tmp_folder(cluster_id: str) -> Path:
     """Return the folder for temporary files of a cluster's ranks."""
-    # Short: see workers.system.processes.temporary_folder.
+    # The path must be short: see workers.system.processes.temporary_folder.
     return Path(tempfile.gettempdir()) / f"ks-{cluster_id}"
 
 
@@ -123,7 +124,7 @@ def load_last_cluster(state_dir: Path) -> ClusterRecord:
         return lost
     with suppress(FileNotFoundError, ValueError, TypeError):
         return ClusterRecord(**json.loads((state_dir / LAST_CLUSTER).read_text()))
-    return ClusterRecord("", "", "", "", 1)
+    return ClusterRecord(id="", address="", token="", temp_dir="", nodes=1)
 
 
 def save_cluster(state_dir: Path, cluster: ClusterRecord, name: str = RECORD) -> None:

@@ -63,7 +63,11 @@ def launch_cluster(
 def begin_nodes(
     state_dir: Path, cluster: ClusterRecord, numbers: Iterable[int]
 ) -> subprocess.Popen[str]:
-    wanted = {
+    """Start the program that starts the nodes ``numbers``, and return without waiting for it.
+
+    It also starts the head if the cluster has no address yet.
+    """
+    request = {
         # Ray makes this folder writable for all users, but they cannot enter its parent.
         "temp_dir": f"{cluster.temp_dir}/ray",
         "address": cluster.address,
@@ -79,48 +83,48 @@ def begin_nodes(
     }
     with open(state_dir / "cluster.log", "a", opener=private_opener) as log:
         return subprocess.Popen(
-            [sys.executable, "-P", "-m", STARTER, json.dumps(wanted)],
+            [sys.executable, "-P", "-m", STARTER, json.dumps(request)],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=log,
             text=True,
             cwd="/",  # no worker could start in a folder that a cleaner has removed
-            env=_environment(state_dir, cluster),
+            env=_build_environment(state_dir, cluster),
             start_new_session=True,  # so that Ctrl-C in the server's terminal does not reach it
         )
 
 
-def _environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str]:
-    """Return this process's environment without the server's secrets and settings for other
-    clusters.
+def _build_environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str]:
+    """Return the environment of the cluster's processes.
+
+    It is ours, without the server's secrets and the settings for other clusters.
     """
     inherited = {
         name: value
         for name, value in os.environ.items()
         if not name.startswith(("RAY_", "KEEPSTEP_"))
     }
-    own = {
+    added = {
         CLUSTER_MARK: cluster.id,
         cache.ROOT: os.environ.get(cache.ROOT) or str(state_dir.absolute() / "cache"),
-        **{
-            name: os.environ.get(name, "")
-            for name in (
-                cache.LIMIT,
-                container_engines.ENGINE,
-                container_engines.OPTIONS,
-                TRUSTED_NETWORKS,
-            )
-        },
-        **({JOINABLE_MARK: "1"} if cluster.host else {}),
         # Else Ray overwrites the environment, and CLUSTER_MARK in it, with process titles.
         "SPT_NOENV": "1",
         "RAY_USAGE_STATS_ENABLED": "0",
         # Limit of one check for a registered raylet; the starter repeats it.
         "RAY_raylet_start_wait_time_s": "5",
     }
+    for name in (
+        cache.LIMIT,
+        container_engines.ENGINE,
+        container_engines.OPTIONS,
+        TRUSTED_NETWORKS,
+    ):
+        added[name] = os.environ.get(name, "")
+    if cluster.host:
+        added[JOINABLE_MARK] = "1"
     timeout = os.environ.get(HEALTH_TIMEOUT)
     if timeout:
-        own[HEALTH_TIMEOUT] = timeout
+        added[HEALTH_TIMEOUT] = timeout
     if os.environ.get(SEPARATE_MARK) == "1":
-        own[SEPARATE_MARK] = "1"
-    return inherited | cluster.ray_variables | folder_variables(cluster) | own
+        added[SEPARATE_MARK] = "1"
+    return inherited | cluster.ray_variables | folder_variables(cluster) | added

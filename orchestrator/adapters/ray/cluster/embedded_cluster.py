@@ -114,22 +114,23 @@ def start_cluster(
         save_network(state_dir, network)
         wanted = replace(wanted, token=network.token, host=resolve_host(host), port=network.port)
     deadline = time.monotonic() + START_S
-    for number in range(1, TRIES + 1):
+    for try_number in range(1, TRIES + 1):
         try:
-            return _start(state_dir, wanted, deadline)
+            return _try_start(state_dir, wanted, deadline)
         except ClusterStartError as error:
-            why = describe_overload()
-            if why is None:
+            overload = describe_overload()
+            # Another try can only help if the machine was too busy.
+            if overload is None:
                 raise
-            if number == TRIES or time.monotonic() > deadline:
+            if try_number == TRIES or time.monotonic() > deadline:
                 raise ClusterStartError(
-                    f"{error}; {why}: close other programs, then try again"
+                    f"{error}; {overload}: close other programs, then try again"
                 ) from error
-            _log.warning("%s; %s, so KeepStep tries again", error, why)
+            _log.warning("%s; %s, so KeepStep tries again", error, overload)
     raise AssertionError("the last try returns or raises")
 
 
-def _start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> ClusterRecord:
+def _try_start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> ClusterRecord:
     """Try once to start a cluster, until ``deadline`` (monotonic).
 
     Cleans up on failure. Raises ClusterStartError.
@@ -137,7 +138,7 @@ def _start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> ClusterRe
     # Not in the state folder: the paths of Ray's Unix sockets are limited to 107 bytes.
     temp_dir = tempfile.mkdtemp(prefix="keepstep-", dir="/tmp")
     lost = load_cluster(state_dir)
-    cluster_id = lost.id if lost else secrets.token_hex(8)
+    cluster_id = lost.id if lost else secrets.token_hex(8)  # with its id, we get its snapshots
     cluster = replace(
         wanted,
         id=cluster_id,
@@ -147,7 +148,7 @@ def _start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> ClusterRe
     )
     save_cluster(state_dir, cluster)
     try:
-        # Now, before other users can learn the name.
+        # Create the folders now, before other users can learn their names.
         for folder in (cluster_shm_folder(cluster.id), cluster_tmp_folder(cluster.id)):
             make_private(folder)
         pem = ray_tls.issue_pem(
@@ -156,12 +157,9 @@ def _start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> ClusterRe
         )
         cluster = replace(cluster, certificate=str(ray_tls.write_pem(state_dir / CERTIFICATE, pem)))
         with unpark_snapshots(open_parking(state_dir, cluster.id), _log.warning):
-            cluster = replace(
-                cluster,
-                address=launch_cluster(
-                    state_dir, cluster, range(1, cluster.nodes + 1), deadline - time.monotonic()
-                ),
-            )
+            node_numbers = range(1, cluster.nodes + 1)
+            address = launch_cluster(state_dir, cluster, node_numbers, deadline - time.monotonic())
+            cluster = replace(cluster, address=address)
     except BaseException:
         stop_cluster(state_dir, keep_snapshots=True)
         raise
@@ -176,11 +174,10 @@ def find_cluster(state_dir: Path) -> ClusterRecord | None:
     kills a cluster that is not found here.
     """
     cluster = load_cluster(state_dir)
-    return (
-        cluster
-        if cluster is not None and cluster.address and len(find_head(cluster)) == len(HEAD)
-        else None
-    )
+    if cluster is None or not cluster.address:
+        return None
+    is_head_complete = len(find_head(cluster)) == len(HEAD)
+    return cluster if is_head_complete else None
 
 
 class EmbeddedCluster:
@@ -201,71 +198,87 @@ class EmbeddedCluster:
     ) -> None:
         self._state_dir = state_dir
         self._nodes = nodes
-        self._gpus = gpus_per_node
+        self._gpus_per_node = gpus_per_node
         self._labels = labels
         self._port_guards = port_guards
         self._host = host
         self.here: Mapping[str, str] = {}
         self._head: dict[str, psutil.Process] = {}
         self._raylets: dict[int, psutil.Process] = {}
-        self._restart: subprocess.Popen[str] | None = None
+        self._restart_process: subprocess.Popen[str] | None = None
         self._restarted_at = -RESTART_INTERVAL_S
 
     def open(self) -> tuple[str, dict[str, str]]:
+        """Find or start the cluster, and return its address and the variables for a driver.
+
+        Raises Unavailable, or SettingsError if a running cluster differs from the wanted one.
+        """
         try:
             cluster = start_cluster(
-                self._state_dir, self._nodes, self._gpus, labels=self._labels, host=self._host
+                self._state_dir,
+                self._nodes,
+                self._gpus_per_node,
+                labels=self._labels,
+                host=self._host,
             )
         except (ClusterStartError, OSError) as error:
             raise Unavailable(f"ray: {error}") from error
-        for name, wanted, has in (
+        self._require_wanted_settings(cluster)
+        self._nodes = cluster.nodes
+        self._gpus_per_node = cluster.gpus_per_node
+        self._head = find_head(cluster)
+        self._raylets = find_raylets(cluster)
+        self.here = {} if cluster.host else folder_variables(cluster)
+        if self._port_guards:
+            hold_guards(cluster, self._port_guards)
+        return cluster.address, cluster.ray_variables
+
+    def _require_wanted_settings(self, cluster: ClusterRecord) -> None:
+        """Raise SettingsError if the cluster lacks the size or labels that the user has given."""
+        for option, wanted, actual in (
             ("nodes", self._nodes, cluster.nodes),
-            ("gpus-per-node", self._gpus, cluster.gpus_per_node),
+            ("gpus-per-node", self._gpus_per_node, cluster.gpus_per_node),
         ):
-            if wanted not in (None, has):
-                shown = "all" if has is None else has
+            if wanted not in (None, actual):
+                shown = "all" if actual is None else actual
                 raise SettingsError(
-                    f"{name}: the running cluster has {shown}, not {wanted}; "
-                    f"leave out `--{name}`, or first run `keepstep down`"
+                    f"{option}: the running cluster has {shown}, not {wanted}; "
+                    f"leave out `--{option}`, or first run `keepstep down`"
                 )
         if self._labels not in (None, cluster.labels):
             raise SettingsError(
                 "local_labels: the running cluster has other labels; "
                 "leave the setting out, or first run `keepstep down`"
             )
-        self._nodes, self._gpus, self._head, self._raylets = (
-            cluster.nodes,
-            cluster.gpus_per_node,
-            find_head(cluster),
-            find_raylets(cluster),
-        )
-        self.here = {} if cluster.host else folder_variables(cluster)
-        if self._port_guards:
-            hold_guards(cluster, self._port_guards)
-        return cluster.address, cluster.ray_variables
 
     def restart_lost_nodes(self) -> None:
         """Restart nodes whose raylet has ended.
 
         Raylets also exit after Ray has not heard from them for some seconds.
         """
-        if self._restart is not None and self._restart.poll() is None:
+        if self._restart_process is not None and self._restart_process.poll() is None:
+            return  # the last restart still runs
+        if (
+            not self._list_lost_nodes()
+            or time.monotonic() - self._restarted_at < RESTART_INTERVAL_S
+        ):
             return
-        if not self._lost() or time.monotonic() - self._restarted_at < RESTART_INTERVAL_S:
+        self._restarted_at = time.monotonic()
+        cluster = load_cluster(self._state_dir)
+        if cluster is None:
             return
-        self._restarted_at, cluster = time.monotonic(), load_cluster(self._state_dir)
-        if cluster is None or any(
+        if any(
             KNOWN_STARTERS.intersection(read_command_line(process))
             for process in list_own_processes(cluster)
         ):
             return  # a previous server already restarts them
         self._raylets = find_raylets(cluster)
-        lost = self._lost()
+        lost = self._list_lost_nodes()
         if lost:
             _log.warning("restarting local nodes that ended: %s", lost)
-            self._restart = begin_nodes(self._state_dir, cluster, lost)
+            self._restart_process = begin_nodes(self._state_dir, cluster, lost)
 
-    def _lost(self) -> list[int]:
+    def _list_lost_nodes(self) -> list[int]:
         return [
             number
             for number in range(1, (self._nodes or 0) + 1)
@@ -273,6 +286,7 @@ class EmbeddedCluster:
         ]
 
     def gone(self) -> str | None:
+        """Return a sentence if a process of the cluster's head has ended, else None."""
         missing = sorted(
             HEAD.keys() - {name for name, process in self._head.items() if is_running(process)}
         )
@@ -290,38 +304,14 @@ def stop_cluster(state_dir: Path, keep_snapshots: bool = False) -> bool:
     cluster = load_cluster(state_dir)
     if cluster is None:
         return False
-    keeps = keep_snapshots and _can_pass_on(cluster)
-    holders = list_guard_holders(cluster)
-    # On SIGTERM, Ray's processes wait for each other. We need nothing from their shutdown, so we
-    # send SIGKILL.
-    # Repeat: processes may have forked meanwhile.
-    while living := list_cluster_processes(cluster.id) - holders:
-        kill_all(living)
-    for record in cluster_tmp_folder(cluster.id).glob("job-*"):
-        # See ``record_group``.
-        if is_own_folder(cluster_tmp_folder(cluster.id)) and is_own_folder(record):
-            clean_up_group(record.name, keeps)  # its cgroup
-    uids = list_user_folders(cluster_tmp_folder(cluster.id)).values()
-    for uid, cgroup in memory_limits.warm_cgroups().items():
-        if uid in uids:
-            memory_limits.remove_cgroup(cgroup)
-    # The holders end last, when no job can take the port.
-    while living := list_cluster_processes(cluster.id):
-        kill_all(living)
-    if keeps:
+    hands_over = keep_snapshots and _can_hand_over_snapshots(cluster)
+    _end_processes(cluster, keep_snapshots=hands_over)
+    if hands_over:
         remove_own(Path(cluster.temp_dir))
         if cluster.address:
             save_cluster(state_dir, cluster, LAST_CLUSTER)
         return True
-    for mark in (
-        *cluster_tmp_folder(cluster.id).glob("job-*"),
-        *cluster_shm_folder(cluster.id).glob("job-*"),
-    ):
-        remove_home(mark.name)
-    for folder in cluster_folders(cluster):
-        remove_own(folder)
-        for users_folder, uid in list_user_folders(folder).items():
-            remove_as_user(uid, [users_folder])
+    _remove_folders(cluster)
     (state_dir / CERTIFICATE).unlink(missing_ok=True)
     if cluster.address:  # it did start, so its size is worth remembering
         with suppress(FileNotFoundError):  # a server that lost the cluster may stop it too
@@ -330,20 +320,52 @@ def stop_cluster(state_dir: Path, keep_snapshots: bool = False) -> bool:
     return True
 
 
+def _end_processes(cluster: ClusterRecord, keep_snapshots: bool) -> None:
+    """Kill all processes of a cluster and its jobs, and remove their cgroups."""
+    guard_holders = list_guard_holders(cluster)
+    # On SIGTERM, Ray's processes wait for each other. We need nothing from their shutdown, so we
+    # send SIGKILL. We repeat that, because processes may have forked meanwhile.
+    while living := list_cluster_processes(cluster.id) - guard_holders:
+        kill_all(living)
+    tmp_folder = cluster_tmp_folder(cluster.id)
+    for record in tmp_folder.glob("job-*"):  # see ``record_group``
+        if is_own_folder(tmp_folder) and is_own_folder(record):
+            clean_up_group(record.name, keep_snapshots)  # also its cgroup
+    uids = list_user_folders(tmp_folder).values()
+    for uid, cgroup in memory_limits.warm_cgroups().items():
+        if uid in uids:
+            memory_limits.remove_cgroup(cgroup)
+    # The holders of the guards end last, when no job can take the server's port.
+    while living := list_cluster_processes(cluster.id):
+        kill_all(living)
+
+
+def _remove_folders(cluster: ClusterRecord) -> None:
+    """Remove a cluster's folders outside the state folder, and the homes of its jobs."""
+    for group_folder in (
+        *cluster_tmp_folder(cluster.id).glob("job-*"),
+        *cluster_shm_folder(cluster.id).glob("job-*"),
+    ):
+        remove_home(group_folder.name)
+    for folder in cluster_folders(cluster):
+        remove_own(folder)
+        for users_folder, uid in list_user_folders(folder).items():
+            remove_as_user(uid, [users_folder])
+
+
 def stop_and_park(
     state_dir: Path, job_ids: Collection[str] | None, say: Callable[[str], None]
 ) -> None:
-    """Like ``stop_cluster``, but the snapshots of these jobs wait in the state folder for the next
-    cluster.
+    """Stop the cluster, and keep snapshots in the state folder for the next one.
 
-    None: those of all jobs.
+    ``job_ids``: whose snapshots to keep; None means all. ``say`` prints a line.
     """
     stop_cluster(state_dir, keep_snapshots=True)
     cluster = load_cluster(state_dir)
     if cluster is None:
         return
     parking = open_parking(state_dir, cluster.id)
-    is_complete = True
+    are_all_parked = True
     for folder in parking.list_in_memory():
         job = name_jobs([folder.key])
         if job_ids is not None and job not in job_ids:
@@ -352,12 +374,12 @@ def stop_and_park(
         try:
             parking.park(folder, lambda: None)
         except OSError as error:
-            is_complete = False
+            are_all_parked = False
             say(
                 f"warning: the snapshots of {job} stay in shared memory: {error}. "
                 "If this machine reboots now, the job may repeat steps"
             )
-    if is_complete:
+    if are_all_parked:
         stop_cluster(state_dir)
 
 
@@ -366,8 +388,10 @@ def open_parking(state_dir: Path, cluster_id: str) -> SnapshotParking:
     return SnapshotParking("local", cluster_shm_folder(cluster_id), state_dir / PARKED)
 
 
-def _can_pass_on(cluster: ClusterRecord) -> bool:
-    """Return whether jobs have left shared memory, and no other user has taken the name of a folder
+def _can_hand_over_snapshots(cluster: ClusterRecord) -> bool:
+    """Return whether the next cluster can take over this one's folders, and has reason to.
+
+    Jobs must have left shared memory there, and no other user may have taken the name of a folder
     that was cleaned.
     """
     shm = cluster_shm_folder(cluster.id)

@@ -16,28 +16,31 @@ HIP = AMD.visible
 
 
 def usable_gpus(variable: str, env: Mapping[str, str], found: int) -> list[str] | None:
-    """Return the GPUs that the cluster may use, as ``variable`` names them.
+    """Return the GPUs that the cluster may use, as the environment ``variable`` names them.
 
-    ``found``: how many the driver reports. None: the machine shows no sign of GPUs, so nodes can
-    only pretend to have some.
+    ``found``: how many the driver reports. Return None if the machine shows no sign of GPUs, so
+    that nodes can only pretend to have some.
     """
     # AMD's runtime reads NVIDIA's variable too.
     names = (HIP, CUDA) if variable == HIP else (variable,)
-    chosen = next((env[name] for name in names if name in env), None)
-    if chosen is not None:
-        return _parse_gpu_list(chosen)
+    for name in names:
+        if name in env:
+            return _parse_gpu_list(env[name])
     if variable == HIP and ROCR in env:  # HIP numbers the GPUs that this lower layer shows
         return [str(number) for number in range(len(_parse_gpu_list(env[ROCR])))]
     return [str(number) for number in range(found)] or None
 
 
 def _parse_gpu_list(value: str) -> list[str]:
-    """Drivers ignore a list from its first invalid entry on. Slurm sets NoDevFiles."""
-    names = [*(name.strip() for name in value.split(",")), ""]
-    end = next(
-        at for at, name in enumerate(names) if name in ("", "NoDevFiles") or name.startswith("-")
-    )
-    return list(dict.fromkeys(names[:end]))
+    """Return the distinct GPUs in a value such as that of CUDA_VISIBLE_DEVICES."""
+    names = []
+    for entry in value.split(","):
+        name = entry.strip()
+        # Drivers ignore a list from its first invalid entry on. Slurm sets NoDevFiles.
+        if name in ("", "NoDevFiles") or name.startswith("-"):
+            break
+        names.append(name)
+    return list(dict.fromkeys(names))
 
 
 def equal_share(usable: list[str] | None, nodes: int) -> int:
@@ -49,10 +52,10 @@ def explain_gpu_shortage(usable: list[str] | None, nodes: int, gpus_per_node: in
     """Return why the nodes cannot each have GPUs of their own; None if they can."""
     if usable is None or nodes * gpus_per_node <= len(usable):
         return None
-    has = f"only {len(usable)} (GPU {', '.join(usable)})" if usable else "none"
+    available = f"only {len(usable)} (GPU {', '.join(usable)})" if usable else "none"
     return (
         f"gpus-per-node: the local nodes need {nodes} x {gpus_per_node} GPUs, "
-        f"but KeepStep may use {has} on this machine, and nodes cannot share one. "
+        f"but KeepStep may use {available} on this machine, and nodes cannot share one. "
         f"Choose a lower `--nodes` or `--gpus-per-node`, or make more GPUs visible with {CUDA} or "
         f"{HIP}"
     )

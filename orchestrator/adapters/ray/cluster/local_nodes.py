@@ -15,7 +15,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from orchestrator.adapters.ray.cluster import node_processes, session_folder
 from orchestrator.adapters.ray.cluster.capacity import machine_name
@@ -29,78 +29,85 @@ from orchestrator.adapters.ray.cluster.local_gpus import (
 )
 from workers.contract.machines import LOOPBACK
 
+if TYPE_CHECKING:
+    from ray._private.node import Node
+
 
 def main() -> None:
-    """Read what ``cluster_starter.begin_nodes`` wants, and write ``{"address"}`` or
-    ``{"refusal"}``.
+    """Start the nodes that ``cluster_starter.begin_nodes`` asks for, and print the answer.
 
-    ``address``: of the running head, or empty to start one. ``nodes``: numbers of the nodes to
-    start, out of ``node_count``. ``gpus``: per node; None: all that there are. Sizes are bytes per
-    node.
+    The request is JSON in ``argv[1]``. ``address``: of the running head, or empty to start one.
+    ``nodes``: numbers of the nodes to start, out of ``node_count``. ``gpus``: per node; None: all
+    that there are. Sizes are bytes per node. The answer has an ``address`` or a ``refusal``.
     """
-    wanted = json.loads(sys.argv[1])
-    output = os.dup(1)
+    request = json.loads(sys.argv[1])
+    answer_fd = os.dup(1)
     os.dup2(2, 1)  # Ray prints to stdout
-    variable, usable = (CUDA, None) if wanted["gpus"] == 0 else _gpus()
-    gpus = equal_share(usable, wanted["node_count"]) if wanted["gpus"] is None else wanted["gpus"]
-    if (
-        not wanted["address"]
-        and (refusal := explain_gpu_shortage(usable, len(wanted["nodes"]), gpus)) is not None
-    ):
-        os.write(output, json.dumps({"refusal": refusal}).encode())
-        return
-    own_gpus = {
-        _name_node(wanted, number): {variable: gpus_of_node(usable, number, gpus)}
-        for number in wanted["nodes"]
+    gpu_variable, usable = (CUDA, None) if request["gpus"] == 0 else _detect_gpus()
+    gpus_per_node = (
+        equal_share(usable, request["node_count"]) if request["gpus"] is None else request["gpus"]
+    )
+    if not request["address"]:
+        refusal = explain_gpu_shortage(usable, len(request["nodes"]), gpus_per_node)
+        if refusal is not None:
+            os.write(answer_fd, json.dumps({"refusal": refusal}).encode())
+            return
+    variables_by_node = {
+        _name_node(request, number): {gpu_variable: gpus_of_node(usable, number, gpus_per_node)}
+        for number in request["nodes"]
     }
-    node_processes.prepare_raylets(own_gpus if gpus else None)
+    node_processes.prepare_raylets(variables_by_node if gpus_per_node else None)
     start = partial(
         node_processes.start_ray_node,
         outlives_us=True,
-        node_ip_address=wanted["host"] or LOOPBACK,
-        memory=wanted["memory"],
-        object_store_memory=wanted["object_store"],
+        node_ip_address=request["host"] or LOOPBACK,
+        memory=request["memory"],
+        object_store_memory=request["object_store"],
     )
     # The head offers no CPUs, so only coordinators run there.
-    address = wanted["address"]
+    address = request["address"]
     if not address:
         head = start(
             node_name="head",
-            temp_dir=wanted["temp_dir"],
+            temp_dir=request["temp_dir"],
             num_cpus=0,
             num_gpus=0,
-            gcs_server_port=wanted["port"],
+            gcs_server_port=request["port"],
         )
-        _tend_folder(head)
+        _start_folder_keeper(head)
         address = head.gcs_address
-    sockets = (Path(wanted["temp_dir"]) / "session_latest").resolve() / "sockets"
+    sockets = (Path(request["temp_dir"]) / "session_latest").resolve() / "sockets"
 
     def join(number: int) -> None:
-        names = [sockets / f"{name}-{number}" for name in ("raylet", "store")]
-        for name in names:
-            name.unlink(missing_ok=True)  # left by a node that ended
+        raylet_socket = sockets / f"raylet-{number}"
+        store_socket = sockets / f"store-{number}"
+        # A node that ended may have left them.
+        raylet_socket.unlink(missing_ok=True)
+        store_socket.unlink(missing_ok=True)
         start(
-            node_name=_name_node(wanted, number),
-            num_cpus=wanted["cpus"],
-            num_gpus=gpus,
-            labels=wanted.get("labels", {}).get(f"local-{number}", {}),
+            node_name=_name_node(request, number),
+            num_cpus=request["cpus"],
+            num_gpus=gpus_per_node,
+            labels=request.get("labels", {}).get(f"local-{number}", {}),
             gcs_address=address,
             # Ray would pick free names itself, and nodes that start at the same time would pick the
             # same ones.
-            raylet_socket_name=str(names[0]),
-            plasma_store_socket_name=str(names[1]),
+            raylet_socket_name=str(raylet_socket),
+            plasma_store_socket_name=str(store_socket),
         )
 
     with ThreadPoolExecutor() as pool:
-        list(pool.map(join, wanted["nodes"]))
-    os.write(output, json.dumps({"address": address}).encode())
+        list(pool.map(join, request["nodes"]))
+    os.write(answer_fd, json.dumps({"address": address}).encode())
 
 
-def _name_node(wanted: dict[str, Any], number: int) -> str:
-    return machine_name() if wanted["host"] and wanted["node_count"] == 1 else f"local-{number}"
+def _name_node(request: dict[str, Any], number: int) -> str:
+    """Name a local node. If it is the only one and other machines can join, use the host's name."""
+    return machine_name() if request["host"] and request["node_count"] == 1 else f"local-{number}"
 
 
-def _tend_folder(head: Any) -> None:
+def _start_folder_keeper(head: Node) -> None:
+    """Start a process that keeps Ray's session folder usable for as long as the head runs."""
     (control_service,) = head.all_processes["gcs_server"]
     subprocess.Popen(
         [
@@ -114,9 +121,10 @@ def _tend_folder(head: Any) -> None:
     )
 
 
-def _gpus() -> tuple[str, list[str] | None]:
-    """Return the variable through which Ray assigns this machine's GPUs, and the result of
-    ``usable_gpus``.
+def _detect_gpus() -> tuple[str, list[str] | None]:
+    """Return the variable through which Ray assigns this machine's GPUs, and the usable GPUs.
+
+    Also set that variable in our environment.
     """
     from ray._private.accelerators import (
         AMDGPUAcceleratorManager,

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 from orchestrator.adapters.ray import tls
 from orchestrator.adapters.ray.cluster import capacity, node_processes
@@ -36,6 +36,9 @@ from workers.preparation.cache import cache_root
 from workers.system import ray_tls
 from workers.system.private_files import make_private
 from workers.system.processes import SHM
+
+if TYPE_CHECKING:
+    from ray._private.node import Node
 
 CHECK_INTERVAL_S = 0.5
 PARKING_S = 15.0  # after the deadline of a drain; supervisors wait 30 s
@@ -95,47 +98,51 @@ def run_ray_node(
     drain_s = read_drain_seconds()
     if head is not None:
         check_reachable(head)
-    for name, value in (
-        ray_environment(None)
-        | {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "5"}
-    ).items():
+    defaults = ray_environment(token=None)
+    defaults |= {"RAY_USAGE_STATS_ENABLED": "0", "RAY_raylet_start_wait_time_s": "5"}
+    for name, value in defaults.items():
         os.environ.setdefault(name, value)  # before Ray is imported
     parking = SnapshotParking(machine.name or capacity.machine_name(), SHM, cache_root())
-    ended = []
-    with _folder(machine.temp_dir) as temp_dir:
+    runs_jobs = machine.cpus != 0
+    dead_processes = []
+    with _prepare_ray_folder(machine.temp_dir) as temp_dir:
         tls.prepare_process(
             head, machine.address, temp_dir.with_name("worker.pem" if head else "head.pem")
         )
-        with nullcontext() if machine.cpus == 0 else unpark_snapshots(parking, say):
-            node = _start(machine, str(temp_dir), head, port)
+        with unpark_snapshots(parking, say) if runs_jobs else nullcontext():
+            node = _start_node(machine, str(temp_dir), head, port)
         try:
             folder = SessionFolder(temp_dir.parent, Path(node.get_session_dir_path()))
             ready(node.gcs_address, _read_offer(machine, node))
-            while not stop.wait(CHECK_INTERVAL_S) and not (ended := node.dead_processes()):
+            while not stop.wait(CHECK_INTERVAL_S):
+                dead_processes = node.dead_processes()
+                if dead_processes:
+                    break
                 folder.tend()
             drain = NodeDrain(node, drain_s, say)
-            if not ended:
-                # Ray's processes block SIGINT, so the first Ctrl-C has spared them.
+            if not dead_processes:
+                # Ray's processes block SIGINT, so the first Ctrl-C has spared them. Another one
+                # ends the drain.
                 signal.signal(signal.SIGINT, lambda number, _: sys.exit(128 + number))
                 drain.run()
         finally:
             node.kill_all_processes(check_alive=False, allow_graceful=True)
-    if not ended:
-        if machine.cpus != 0:
+    if not dead_processes:
+        if runs_jobs:
             park_snapshots(
                 parking, drain.saved, lambda: time.monotonic() < drain.deadline + PARKING_S, say
             )
         return
     # A reboot may come while this node waits for its head, and then no drain runs.
-    if head is not None and _is_away(head):
-        park_snapshots(parking, set(), lambda: stop.is_set() or _is_away(head), say)
-    kind, process = ended[0]
+    if head is not None and _is_unreachable(head):
+        park_snapshots(parking, set(), lambda: stop.is_set() or _is_unreachable(head), say)
+    kind, process = dead_processes[0]
     # A temporary folder is gone by now.
     log = f"; its log is in {node.get_logs_dir_path()}" if machine.temp_dir else ""
     raise Unavailable(f"ray: {kind} ended with exit code {process.returncode}{log}")
 
 
-def _is_away(head: str) -> bool:
+def _is_unreachable(head: str) -> bool:
     try:
         check_reachable(head)
     except Unavailable:
@@ -143,25 +150,29 @@ def _is_away(head: str) -> bool:
     return False
 
 
-def _read_offer(machine: MachineOptions, node: Any) -> OfferedResources:
-    found = node.get_resource_and_label_spec()
+def _read_offer(machine: MachineOptions, node: Node) -> OfferedResources:
+    resources = node.get_resource_and_label_spec()
     return OfferedResources(
         machine.name or capacity.machine_name(),
-        int(found.num_cpus),
-        int(found.num_gpus),
-        round(found.memory / 2**30, 1),
+        int(resources.num_cpus),
+        int(resources.num_gpus),
+        round(resources.memory / 2**30, 1),
     )
 
 
-def _start(machine: MachineOptions, temp_dir: str, head: str | None, port: int) -> Any:
+def _start_node(machine: MachineOptions, temp_dir: str, head: str | None, port: int) -> Node:
+    """Start this machine's Ray node, or a head at ``port`` if ``head`` is None.
+
+    Raises Unavailable.
+    """
     from ray._private import services
 
     node_processes.prepare_raylets()
     address = machine.address or services.get_node_ip_address(head)
-    memory = (
+    memory_bytes = (
         capacity.usable_memory() * 0.8 if machine.memory_gb is None else machine.memory_gb * 2**30
     )
-    place = {"gcs_server_port": port} if head is None else {"gcs_address": head}
+    cluster_options = {"gcs_server_port": port} if head is None else {"gcs_address": head}
     try:
         return node_processes.start_ray_node(
             outlives_us=False,
@@ -169,22 +180,22 @@ def _start(machine: MachineOptions, temp_dir: str, head: str | None, port: int) 
             node_name=machine.name or capacity.machine_name(),
             num_cpus=capacity.usable_cpus() if machine.cpus is None else machine.cpus,
             num_gpus=machine.gpus,
-            memory=int(memory),
+            memory=int(memory_bytes),
             object_store_memory=OBJECT_STORE_BYTES,
             temp_dir=temp_dir,
             labels=dict(machine.labels),
-            **place,
+            **cluster_options,
         )
     except Unavailable:
         raise
     except Exception as error:  # Ray raises plain ones too
-        # With TLS, we have compared it.
+        # With TLS, the check of the head's certificate has already compared the token.
         hint = "" if ray_tls.is_enabled() else ". RAY_AUTH_TOKEN must be the same as on the head"
         raise Unavailable(f"ray: this node did not start: {error}{hint}") from error
 
 
 @contextmanager
-def _folder(chosen: Path | None) -> Iterator[Path]:
+def _prepare_ray_folder(chosen: Path | None) -> Iterator[Path]:
     """Yield the folder for Ray's files.
 
     Ray makes it writable for all users, but they cannot enter its parent. Of earlier starts in a

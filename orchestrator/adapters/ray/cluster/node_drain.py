@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import TYPE_CHECKING
 
 import psutil
 
@@ -31,6 +31,9 @@ from workers.system.processes import AGENT_MARK, list_group_processes, read_vari
 from workers.system.ray_settings import RAYLET_PID
 from workers.system.shutdown_notices import TIMEOUT_S, ShutdownNotices
 
+if TYPE_CHECKING:
+    from ray._private.node import Node
+
 DRAIN_SECONDS = "KEEPSTEP_DRAIN_SECONDS"
 DEFAULT_S = 300.0
 POLL_S = 0.5
@@ -39,8 +42,8 @@ CLEANUP_S = 3.0
 SILENT_S = 45.0  # without an answer of the head; by then, Ray has given up on this node
 RANKS_END_S = 3.0  # after their raylet
 ASK_S = 5.0  # between questions whether a copy may go on; an answer may take seconds
-_RESERVATION = re.compile(rf"({JOB}\.\d+)\.node\.\d+\.(\w+)")
-_AGENT = re.compile(rf"({JOB}\.\d+)\.agent\.\d+")
+_RESERVATION = re.compile(rf"(?P<group>{JOB}\.\d+)\.node\.\d+\.(?P<node_id>\w+)")
+_AGENT = re.compile(rf"(?P<group>{JOB}\.\d+)\.agent\.\d+")
 
 
 def read_drain_seconds() -> float:
@@ -58,18 +61,21 @@ def read_drain_seconds() -> float:
 
 
 def name_jobs(group_keys: Iterable[str]) -> str:
+    """Return the ids of the jobs of these groups (``<job>.<attempt>``), as a list in words."""
     jobs = sorted({key.partition(".")[0] for key in group_keys})
     return format_names(jobs)
 
 
 def park_snapshots(
     parking: SnapshotParking,
-    saved: set[str],
+    saved_groups: set[str],
     may_go_on: Callable[[], bool],
     say: Callable[[str], None],
 ) -> None:
-    """Copy the unsaved snapshots of a node that has stopped to its disk, as long as ``may_go_on``
-    allows.
+    """Copy the snapshots of a node that has stopped from shared memory to its disk.
+
+    ``saved_groups`` need no copy. A copy stops once ``may_go_on`` returns False. ``say`` prints a
+    line.
     """
     checked_at = time.monotonic()
 
@@ -81,12 +87,14 @@ def park_snapshots(
             raise TimeoutError("no time was left")
         checked_at = time.monotonic()
 
-    ended_by = checked_at + RANKS_END_S
-    for folder in parking.find_unsaved(saved):
-        while (pids := list_group_processes(folder.path.name)) and time.monotonic() < ended_by:
+    ranks_deadline = checked_at + RANKS_END_S
+    for folder in parking.find_unsaved(saved_groups):
+        while (
+            pids := list_group_processes(folder.path.name)
+        ) and time.monotonic() < ranks_deadline:
             time.sleep(POLL_S)
         job = name_jobs([folder.key])
-        if any(map(_has_worker, pids)):
+        if any(map(_is_on_living_node, pids)):
             say(
                 f"the snapshots of {job} are not copied, because another worker of this machine "
                 "uses them"
@@ -102,19 +110,22 @@ def park_snapshots(
             )
 
 
-def _has_worker(pid: int) -> bool:
-    """Return whether a job's process belongs to a node that still runs.
+def _is_on_living_node(pid: int) -> bool:
+    """Return whether a job's process belongs to a Ray node that still runs.
 
-    Its mark proves nothing: it may be a leftover, or forged.
+    The mark in its environment only leads to its agent. It may be a leftover or forged, so we look
+    for a living raylet of our user.
     """
     with suppress(psutil.Error, ValueError, OverflowError):
         agent = psutil.Process(int(read_variable(pid, AGENT_MARK) or ""))
         # The raylet is not an ancestor once the worker template has died.
-        named = read_variable(agent.pid, RAYLET_PID)
-        candidates = [psutil.Process(int(named))] if named else agent.parents()
+        raylet_pid = read_variable(agent.pid, RAYLET_PID)
+        candidates = [psutil.Process(int(raylet_pid))] if raylet_pid else agent.parents()
         return any(
-            one.name() == "raylet" and one.uids().real == os.getuid() and is_running(one)
-            for one in candidates
+            process.name() == "raylet"
+            and process.uids().real == os.getuid()
+            and is_running(process)
+            for process in candidates
         )
     return False
 
@@ -143,11 +154,10 @@ def unpark_snapshots(parking: SnapshotParking, say: Callable[[str], None]) -> It
 class NodeDrain:
     """Announces a node's shutdown, and waits until no job needs the node.
 
-    ``node``: a running ``ray._private.node.Node``. ``say`` prints a line. ``saved``: the groups
-    whose state is known to be safe.
+    ``say`` prints a line. ``saved``: the groups whose state is known to be safe.
     """
 
-    def __init__(self, node: Any, limit_s: float, say: Callable[[str], None]) -> None:
+    def __init__(self, node: Node, limit_s: float, say: Callable[[str], None]) -> None:
         self.saved: set[str] = set()
         self._node = node
         self._limit_s = limit_s
@@ -183,6 +193,7 @@ class NodeDrain:
             )
 
     def _find_obstacle(self) -> str | None:
+        """Return why waiting longer cannot help, or None if the drain may go on."""
         now = time.monotonic()
         if now >= self.deadline:
             return (
@@ -199,32 +210,33 @@ class NodeDrain:
         return None
 
     def _watch(self) -> None:
+        """Keep announcing the shutdown, and end the drain once no group needs this node."""
         from ray.exceptions import RayError
 
         notices = ShutdownNotices(self._node.get_gcs_client())
         reservations = _ReservationCache(self._node)
-        needed_at = time.monotonic()
+        last_needed_at = time.monotonic()
         while not self._is_over.is_set():
             try:
                 notices.announce(self._node.node_id, self.deadline - time.monotonic())
                 time.sleep(POLL_S)  # the server may just have placed a job here
                 groups = reservations.list_groups()
-                ends = notices.read_ends(groups | (self._awaited or set()))
+                is_saved_by_ended_group = notices.read_ends(groups | (self._awaited or set()))
             except RayError:
                 time.sleep(POLL_S)
                 continue
             self._heard_at = time.monotonic()
-            self.saved |= {key for key, is_saved in ends.items() if is_saved}
-            self._await(groups - ends.keys())
+            self.saved |= {key for key, is_saved in is_saved_by_ended_group.items() if is_saved}
+            self._update_awaited(groups - is_saved_by_ended_group.keys())
             if self._awaited:
-                needed_at = self._heard_at
-            elif (
-                not (groups or (self._node.head and reservations.has_seen_any))
-                or self._heard_at - needed_at > CLEANUP_S
-            ):
+                last_needed_at = self._heard_at
+                continue
+            # All have confirmed their end. Allow a moment to remove them and spread the news.
+            needs_cleanup = groups or (self._node.head and reservations.has_seen_any)
+            if not needs_cleanup or self._heard_at - last_needed_at > CLEANUP_S:
                 self._is_over.set()
 
-    def _await(self, groups: set[str]) -> None:
+    def _update_awaited(self, groups: set[str]) -> None:
         if groups and not self._awaited:
             self._say(
                 f"draining: waiting up to {self._limit_s:g} s for {name_jobs(groups)} to save or "
@@ -239,7 +251,7 @@ class _ReservationCache:
     Ray can only list those of the whole cluster, so we do that seldom.
     """
 
-    def __init__(self, node: Any) -> None:
+    def __init__(self, node: Node) -> None:
         from ray._private.state import GlobalState
         from ray._raylet import GcsClientOptions  # type: ignore[attr-defined]
 
@@ -250,51 +262,52 @@ class _ReservationCache:
             node.gcs_address, None, allow_cluster_id_nil=True, fetch_cluster_id_if_nil=False
         )
         self._state._initialize_global_state(options)
-        self._groups: dict[str, str] = {}  # by the id of the placement group
-        self._holders: dict[str, str] | None = None  # groups, by the id of the actor
+        self._group_by_reservation: dict[str, str] = {}  # by the id of the placement group
+        self._copy_holders: dict[str, str] | None = None  # groups, by the id of the actor
 
     def list_groups(self) -> set[str]:
+        """Return the groups with a reservation or a copy holder here, or all for the head."""
         from ray import PlacementGroupID
 
         if self._node.head or not self.has_seen_any:
-            table = self._state.placement_group_table()
-        else:
-            table = {
-                known: self._state.placement_group_table(PlacementGroupID.from_hex(known))
-                for known in self._groups
+            rows = self._state.placement_group_table()
+        else:  # ask only about those that were here before
+            rows = {
+                hex_id: self._state.placement_group_table(PlacementGroupID.from_hex(hex_id))
+                for hex_id in self._group_by_reservation
             }
-        names = {
-            known: _RESERVATION.fullmatch(row["name"])
-            for known, row in table.items()
-            if row and row["state"] != "REMOVED"
-        }
-        self._groups = {
-            known: name[1]
-            for known, name in names.items()
-            if name and (self._node.head or name[2] == self._node.node_id)
-        }
-        self.has_seen_any |= bool(self._groups)
-        return set(self._groups.values()) | (set() if self._node.head else self._list_copies())
+        group_by_reservation = {}
+        for hex_id, row in rows.items():
+            if not row or row["state"] == "REMOVED":
+                continue
+            name = _RESERVATION.fullmatch(row["name"])
+            if name and (self._node.head or name["node_id"] == self._node.node_id):
+                group_by_reservation[hex_id] = name["group"]
+        self._group_by_reservation = group_by_reservation
+        if group_by_reservation:
+            self.has_seen_any = True
+        groups = set(group_by_reservation.values())
+        return groups if self._node.head else groups | self._list_groups_with_copy()
 
-    def _list_copies(self) -> set[str]:
-        """Return the groups that have only an agent here.
+    def _list_groups_with_copy(self) -> set[str]:
+        """Return the groups that have an agent here but no reservation, so a copy holder.
 
-        Their coordinators end it at once, unless it has their last good state.
+        Their coordinators end that agent at once, unless it has their last good state.
         """
-        if self._holders is None:
+        if self._copy_holders is None:
             rows = self._state.actor_table(None, actor_state_name="ALIVE").values()
-            names = {
+            agent_names = {
                 row["ActorID"]: _AGENT.fullmatch(row["Name"])
                 for row in rows
                 if row["Address"]["NodeID"] == self._node.node_id
             }
-            self._holders = {
-                actor: name[1]
-                for actor, name in names.items()
-                if name and name[1] not in self._groups.values()
+            self._copy_holders = {
+                actor_id: name["group"]
+                for actor_id, name in agent_names.items()
+                if name and name["group"] not in self._group_by_reservation.values()
             }
         return {
-            key
-            for actor, key in self._holders.items()
-            if self._state.actor_table(actor).get("State") == "ALIVE"
+            group
+            for actor_id, group in self._copy_holders.items()
+            if self._state.actor_table(actor_id).get("State") == "ALIVE"
         }

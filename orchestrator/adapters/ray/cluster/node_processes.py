@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from orchestrator.adapters.ray.cluster import worker_template
 from orchestrator.errors import Unavailable
 from workers.health.admission import check_versions, local_versions, run_check
+
+if TYPE_CHECKING:
+    from ray._private.node import Node
 
 # In the embedded cluster's head, so that a machine can rejoin without the server.
 VERSIONS_KEY = b"versions"
@@ -27,8 +30,8 @@ HELPERS = {
 }
 
 
-def start_ray_node(outlives_us: bool, **parameters: Any) -> Any:
-    """Start a node and return it as a ``ray._private.node.Node``.
+def start_ray_node(outlives_us: bool, **parameters: Any) -> Node:
+    """Start a Ray node and return it.
 
     Without ``gcs_address``, it is the head of a new cluster.
 
@@ -38,7 +41,7 @@ def start_ray_node(outlives_us: bool, **parameters: Any) -> Any:
     from ray._private.node import Node
     from ray._private.parameter import RayParams
 
-    class Bare(Node):  # type: ignore[misc]
+    class MinimalNode(Node):  # type: ignore[misc]
         def start_api_server(self, **_: Any) -> None:
             """Do nothing.
 
@@ -55,6 +58,7 @@ def start_ray_node(outlives_us: bool, **parameters: Any) -> Any:
 
             Ray itself waits 30 s, too short for a slow one and too long for a dead one.
             """
+            # The embedded cluster's head publishes its versions for machines that join it.
             if self.head and outlives_us:
                 self.get_gcs_client().internal_kv_put(
                     VERSIONS_KEY, json.dumps(local_versions()).encode(), True, NAMESPACE
@@ -71,7 +75,7 @@ def start_ray_node(outlives_us: bool, **parameters: Any) -> Any:
         worker_path=worker_template.__file__,
         **parameters,
     )
-    return Bare(
+    return MinimalNode(
         all_parameters,
         head="gcs_address" not in parameters,
         shutdown_at_exit=False,
@@ -79,7 +83,7 @@ def start_ray_node(outlives_us: bool, **parameters: Any) -> Any:
     )
 
 
-def _compare_versions(node: Any) -> None:
+def _compare_versions(node: Node) -> None:
     """Raise Unavailable if the head has published other versions than ours."""
     published = node.get_gcs_client().internal_kv_get(VERSIONS_KEY, NAMESPACE)
     if published:
@@ -88,7 +92,7 @@ def _compare_versions(node: Any) -> None:
             raise Unavailable(finding.sentence)
 
 
-def _wait_for_raylet(node: Any) -> None:
+def _wait_for_raylet(node: Node) -> None:
     """Wait until the raylet of ``node`` has registered. Raises RuntimeError if it exits."""
     from ray._private import services
 
@@ -113,23 +117,23 @@ def prepare_raylets(variables: Mapping[str, Mapping[str, str]] | None = None) ->
 
     start_process = services.start_ray_process
 
-    def start_bare(command: list[str], process_type: str, *rest: Any, **options: Any) -> Any:
+    def start_without_helpers(
+        command: list[str], process_type: str, *rest: Any, **options: Any
+    ) -> Any:
         if process_type == "raylet":
-            names = [word.partition("=")[0] for word in command]
+            option_names = [word.partition("=")[0] for word in command]
             command = [
                 f"{name}={HELPERS[name]}" if name in HELPERS else word
-                for name, word in zip(names, command, strict=True)
+                for name, word in zip(option_names, command, strict=True)
             ]
             command.append("--dashboard_agent_listen_port=-1")
-            node = (
-                command[names.index("--node-name")].partition("=")[2]
-                if "--node-name" in names
-                else ""
-            )
+            node_name = ""
+            if "--node-name" in option_names:
+                _, _, node_name = command[option_names.index("--node-name")].partition("=")
             options["env_updates"] = {
                 **(options.get("env_updates") or {}),
-                **(variables or {}).get(node, {}),
+                **(variables or {}).get(node_name, {}),
             }
         return start_process(command, process_type, *rest, **options)
 
-    services.start_ray_process = start_bare
+    services.start_ray_process = start_without_helpers

@@ -29,7 +29,7 @@ MAX_LOG_BYTES = 16 << 20
 MAX_DEAD_FILES = 400
 MAX_DEAD_BYTES = 64 << 20
 _WORKER_LOG = re.compile(
-    r"(?:worker-|python-core-|event_).*[-_](\d+)(?:\.\d+)?\.(?:log|out|err)(?:\.\d+)?"
+    r"(?:worker-|python-core-|event_).*[-_](?P<pid>\d+)(?:\.\d+)?\.(?:log|out|err)(?:\.\d+)?"
 )
 
 
@@ -38,16 +38,16 @@ def logs_to_remove(sizes: Mapping[Path, int], living: Collection[int]) -> list[P
 
     ``sizes``: bytes, the newest file first. ``living``: pids.
     """
-    dead = [
-        path
-        for path in sizes
-        if (name := _WORKER_LOG.fullmatch(path.name)) and int(name[1]) not in living
-    ]
-    total = 0
-    for count, path in enumerate(dead):
-        total += sizes[path]
-        if count == MAX_DEAD_FILES or total > MAX_DEAD_BYTES:
-            return dead[count:]
+    dead_logs = []
+    for path in sizes:
+        name = _WORKER_LOG.fullmatch(path.name)
+        if name and int(name["pid"]) not in living:
+            dead_logs.append(path)
+    total_bytes = 0
+    for count, path in enumerate(dead_logs):
+        total_bytes += sizes[path]
+        if count == MAX_DEAD_FILES or total_bytes > MAX_DEAD_BYTES:
+            return dead_logs[count:]
     return []
 
 
@@ -70,11 +70,12 @@ class SessionFolder:
         self._session = session
         self._held = HeldFolders()
         self._held.hold(private)
-        self._files: dict[Path, int] = {}  # descriptors of sockets and certificates
+        self._descriptors: dict[Path, int] = {}  # of sockets and certificates
         self._trimmed_at = time.monotonic()
 
     def tend(self) -> None:
-        # A cleaner is still at work, or Ray has just rotated a log.
+        """Restore what a cleaner of /tmp has removed, and trim the logs when that is due."""
+        # An error means that a cleaner is still at work, or that Ray has just rotated a log.
         with contextlib.suppress(OSError):
             self._repair()
         if time.monotonic() - self._trimmed_at > TRIM_INTERVAL_S:
@@ -82,18 +83,19 @@ class SessionFolder:
             with contextlib.suppress(OSError):
                 self.trim_logs()
 
-    def _claim(self) -> None:
-        """After a cleaning, another user can take the folder's name, and plant sockets and links
-        there.
+    def _claim_folder(self) -> None:
+        """Make sure that the private folder exists and is ours. Raises OSError.
 
-        Raises OSError.
+        After a cleaning, another user can take the folder's name, and plant sockets and links
+        there.
         """
         if os.geteuid() == 0:
             claim_folder(self._private, 0, os.getegid())
         make_private(self._private)
 
     def _repair(self) -> None:
-        self._claim()
+        """Recreate missing folders, and link to our descriptors in place of removed files."""
+        self._claim_folder()
         if self._held.list_removed():
             self._held.hold(self._private)
         for name in ("sockets", "logs/events"):
@@ -103,41 +105,41 @@ class SessionFolder:
                 self._keep_open(path)
         targets = {
             path: Path(f"/proc/{os.getpid()}/fd/{descriptor}")
-            for path, descriptor in self._files.items()
+            for path, descriptor in self._descriptors.items()
         }
-        for path, target in (
-            targets | {self._session.with_name("session_latest"): self._session}
-        ).items():
+        targets[self._session.with_name("session_latest")] = self._session
+        for path, target in targets.items():
             if not os.path.lexists(path) and not _is_dead_socket(target):
                 path.symlink_to(target)
 
     def _keep_open(self, path: Path) -> None:
         descriptor = os.open(path, os.O_PATH)
-        if path in self._files:
-            os.close(self._files[path])
-        self._files[path] = descriptor
+        if path in self._descriptors:
+            os.close(self._descriptors[path])
+        self._descriptors[path] = descriptor
 
     def trim_logs(self) -> None:
         """Remove excess logs of dead workers, and empty oversized logs. Raises OSError."""
-        self._claim()
-        found = {
+        self._claim_folder()
+        stats = {
             path: path.lstat()
             for path in (self._session / "logs").rglob("*.*")
             if not path.is_symlink()
         }
-        newest_first = sorted(found, key=lambda path: -found[path].st_mtime)
+        newest_first = sorted(stats, key=lambda path: -stats[path].st_mtime)
         for path in logs_to_remove(
-            {path: found[path].st_size for path in newest_first}, set(psutil.pids())
+            {path: stats[path].st_size for path in newest_first}, set(psutil.pids())
         ):
             path.unlink(missing_ok=True)
-        for path in found:
+        for path in stats:
             empty_if_large(path)
 
 
 def _is_dead_socket(path: Path) -> bool:
-    """A node that restarts needs the name of its old socket.
+    """Return whether a path is a Unix socket on which nothing listens anymore.
 
-    A living one refuses our type of socket, so Ray sees no connection.
+    Its name must stay free for a node that restarts. The probe is a datagram socket, which a living
+    stream socket refuses with another error, so Ray sees no connection.
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
         return path.is_socket() and probe.connect_ex(str(path)) == errno.ECONNREFUSED

@@ -28,15 +28,16 @@ FORK_S = 30.0  # the template may still import; then a worker starts without it
 _OFFER = b"?"
 _ACCEPT = b"!"
 _PR_SET_PDEATHSIG = 1
-ModuleStamp = tuple[int, int, int] | None  # of a file; None if it is missing
+ModuleStamp = tuple[int, int, int] | None  # inode, size and mtime_ns; None: a missing file
 
 
 def main() -> None:
-    sys.path[:] = [
-        folder for folder in sys.path if folder != os.path.dirname(os.path.realpath(__file__))
-    ]
-    node = next(word for word in sys.argv if word.startswith("--node-id=")).partition("=")[2]
-    become_worker(f"\0keepstep-workers-{node}", PRELOAD)
+    # Python puts a script's folder on the path, where its neighbors could hide other modules.
+    own_folder = os.path.dirname(os.path.realpath(__file__))
+    sys.path[:] = [folder for folder in sys.path if folder != own_folder]
+    node_option = next(word for word in sys.argv if word.startswith("--node-id="))
+    node_id = node_option.removeprefix("--node-id=")
+    become_worker(f"\0keepstep-workers-{node_id}", PRELOAD)  # an abstract Unix socket
     import runpy
 
     runpy.run_module(RAY_WORKER, run_name="__main__")
@@ -62,7 +63,7 @@ def become_worker(address: str, preload: str) -> None:
 
 
 def _listen(address: str) -> socket.socket | None:
-    """Return None if the address is taken."""
+    """Return a Unix socket that listens at ``address``, or None if the address is taken."""
     listener = socket.socket(socket.AF_UNIX)
     try:
         listener.bind(address)
@@ -87,9 +88,9 @@ def _run_template(listener: socket.socket, preload: str) -> None:
     import ctypes
     import signal
 
-    raylet = os.getppid()
+    parent_pid = os.getppid()
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # forks don't inherit this
-    if os.getppid() != int(os.environ.get("RAY_RAYLET_PID", raylet)):
+    if os.getppid() != int(os.environ.get("RAY_RAYLET_PID", parent_pid)):
         os._exit(1)  # the raylet has ended already
     environment = set(_read_words("self", "environ"))  # the raylet shuffles them
     began_ns = time.time_ns()
@@ -97,34 +98,38 @@ def _run_template(listener: socket.socket, preload: str) -> None:
     __import__(preload)
     gc.enable()
     stamps = _stamp_modules(began_ns)
-    inherited = signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the workers
-    if os.fork():
-        sys.argv[1:] = _serve(listener, environment, stamps)
-    signal.signal(signal.SIGCHLD, inherited)
+    previous_handler = signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the workers
+    if os.fork():  # the parent stays as the template, and the child becomes this worker
+        sys.argv[1:] = _serve_forks(listener, environment, stamps)
+    signal.signal(signal.SIGCHLD, previous_handler)
     os.setpgid(0, 0)  # Ray may kill a worker's whole process group
     sys.modules[preload].renew()
 
 
-def _serve(
+def _serve_forks(
     listener: socket.socket, environment: set[str], stamps: dict[str, ModuleStamp]
 ) -> list[str]:
-    """Fork for each request. Returns only in the forks, with their arguments."""
+    """Fork a worker for each request. Returns only in the forks, with their arguments.
+
+    The template retires when a requester has another ``environment``, or a module has changed.
+    """
+    # The words of a command line before the worker's arguments: Python, its options, the script.
     program_words = len(sys.orig_argv) - len(sys.argv) + 1
     while True:
-        with listener.accept()[0] as request:
+        request, _ = listener.accept()
+        with request:
             try:
                 pid = _find_peer(request)
-                wanted, arguments = (
-                    _read_words(pid, "environ"),
-                    _read_words(pid, "cmdline")[program_words:],
+                their_environment = _read_words(pid, "environ")
+                arguments = _read_words(pid, "cmdline")[program_words:]
+                is_outdated = set(their_environment) != environment or any(
+                    _stamp_file(path) != stamp for path, stamp in stamps.items()
                 )
-                if set(wanted) != environment or any(
-                    _stamp(path) != stamp for path, stamp in stamps.items()
-                ):
+                if is_outdated:
                     listener.close()
                     break
                 if os.fork():
-                    continue
+                    continue  # only the child goes on below
             except OSError:
                 continue
             listener.close()
@@ -138,6 +143,7 @@ def _serve(
 
 
 def _is_accepted(request: socket.socket) -> bool:
+    """Offer this fork to the requester. Return whether it accepts, and so gives up its place."""
     try:
         request.send(_OFFER)
         return request.recv(1) == _ACCEPT
@@ -156,26 +162,31 @@ def _find_peer(connection: socket.socket) -> int:
 
 
 def _read_words(pid: int | str, name: str) -> list[str]:
+    """Return the NUL-separated entries of a process's file in /proc."""
     with open(f"/proc/{pid}/{name}", "rb") as file:
         return os.fsdecode(file.read()).split("\0")[:-1]
 
 
 def _stamp_modules(began_ns: int) -> dict[str, ModuleStamp]:
-    """A file that has changed since the imports began gets None, so the next request finds the
+    """Return the stamps of all imported files and of the folders on ``sys.path``.
+
+    A file that has changed since the imports began gets None, so the next request finds the
     template outdated.
     """
-    paths = (
+    module_paths = (
         getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())
     )
-    # A folder shows new packages.
-    stamps = {path: _stamp(path) for path in (*paths, *sys.path) if path}
-    return {
-        path: None if stamp and began_ns <= stamp[2] <= time.time_ns() else stamp
-        for path, stamp in stamps.items()
-    }
+    # A folder's stamp changes when a package is installed there.
+    stamps = {path: _stamp_file(path) for path in (*module_paths, *sys.path) if path}
+    for path, stamp in stamps.items():
+        if stamp is not None:
+            _, _, modified_ns = stamp
+            if began_ns <= modified_ns <= time.time_ns():
+                stamps[path] = None
+    return stamps
 
 
-def _stamp(path: str) -> ModuleStamp:
+def _stamp_file(path: str) -> ModuleStamp:
     try:
         info = os.stat(path)
     except OSError:

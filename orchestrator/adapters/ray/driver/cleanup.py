@@ -27,10 +27,11 @@ class CleanupQueue:
     def __init__(
         self, begin: Callable[[list[str]], Any], result: Callable[[Any], SurvivingPids | None]
     ) -> None:
-        self._begin = begin
-        self._result = result
+        self._begin_task = begin
+        self._poll_task = result
         self._waiting: dict[str, None] = {}  # an ordered set
-        self._task: tuple[Any, list[str]] | None = None
+        self._task: Any = None  # the running one
+        self._keys_in_task: list[str] = []  # empty while no task runs
         # Results that no caller has taken yet.
         self._finished: dict[str, list[int] | Exception] = {}
 
@@ -40,36 +41,43 @@ class CleanupQueue:
         A result that came after its caller's timeout is kept for the next call, so a slow node
         makes progress.
         """
-        if key not in self._finished and (self._task is None or key not in self._task[1]):
+        if key not in self._finished and key not in self._keys_in_task:
             self._waiting.setdefault(key)
 
     def poll(self, key: str) -> list[int] | None:
-        """Return, once, the pids that survived SIGKILL; None: not finished yet.
+        """Advance the queue, and return the pids of a group that survived SIGKILL.
 
-        Raises what the task raised.
+        Return None if its cleanup has not finished. A result is returned only once. Raises what
+        the task raised.
         """
-        if self._task is not None:
-            task, keys = self._task
-            try:
-                survivors = self._result(task)
-            except Exception as error:
-                self._finished |= dict.fromkeys(keys, error)
-                self._task = None
-            else:
-                if survivors is not None:
-                    self._finished |= survivors
-                    self._task = None
-        if self._task is None and self._waiting:
+        if self._keys_in_task:
+            self._collect_task()
+        if not self._keys_in_task and self._waiting:
             keys = list(self._waiting)[:BATCH]
-            self._task = self._begin(keys), keys
+            self._task = self._begin_task(keys)
+            self._keys_in_task = keys
             for begun in keys:
                 del self._waiting[begun]
         result = self._finished.pop(key, None)
         while len(self._finished) > KEPT_RESULTS:
-            del self._finished[next(iter(self._finished))]
+            oldest = next(iter(self._finished))
+            del self._finished[oldest]
         if isinstance(result, Exception):
             raise result
         return result
+
+    def _collect_task(self) -> None:
+        """If the running task has ended, keep its result or its error for each of its groups."""
+        try:
+            survivors = self._poll_task(self._task)
+        except Exception as error:
+            self._finished |= dict.fromkeys(self._keys_in_task, error)
+        else:
+            if survivors is None:
+                return
+            self._finished |= survivors
+        self._task = None
+        self._keys_in_task = []
 
 
 class ClusterCleanup:
@@ -78,9 +86,9 @@ class ClusterCleanup:
     def __init__(
         self, begin: Callable[[str, list[str]], Any], result: Callable[[Any], SurvivingPids | None]
     ) -> None:
-        self._begin = begin
-        self._result = result
-        self._nodes: dict[str, CleanupQueue] = {}
+        self._begin_task = begin
+        self._poll_task = result
+        self._queues: dict[str, CleanupQueue] = {}
         self._lock = threading.Lock()
 
     def sweep(
@@ -95,19 +103,21 @@ class ClusterCleanup:
         deadline = time.monotonic() + limit_s
         with self._lock:
             for site in sites:
-                self._node(site).request(key)
+                self._get_queue(site).request(key)
         survivors = SurvivingPids()
-        late = list(sites)
+        unfinished_sites = list(sites)
         while True:
             with self._lock:
-                results = {site: self._node(site).poll(key) for site in late}
+                results = {site: self._get_queue(site).poll(key) for site in unfinished_sites}
             survivors |= {site: pids for site, pids in results.items() if pids}
-            late = [site for site, pids in results.items() if pids is None]
-            if not late or time.monotonic() > deadline:
-                return survivors, late
+            unfinished_sites = [site for site, pids in results.items() if pids is None]
+            if not unfinished_sites or time.monotonic() > deadline:
+                return survivors, unfinished_sites
             time.sleep(POLL_INTERVAL_S)
 
-    def _node(self, site: str) -> CleanupQueue:
-        if site not in self._nodes:
-            self._nodes[site] = CleanupQueue(lambda keys: self._begin(site, keys), self._result)
-        return self._nodes[site]
+    def _get_queue(self, site: str) -> CleanupQueue:
+        if site not in self._queues:
+            self._queues[site] = CleanupQueue(
+                lambda keys: self._begin_task(site, keys), self._poll_task
+            )
+        return self._queues[site]

@@ -71,37 +71,42 @@ class DriverClient:
     ) -> None:
         """Start the process and wait until it is connected. Raises Unavailable."""
         self._wake = wake
-        self._ended = ended
-        self._waiting: dict[int, SimpleQueue[tuple[bool, Any]]] = {0: SimpleQueue()}
-        self._numbers = itertools.count(1)
+        self._on_exit = ended
+        # By call number; each gets (succeeded, value or error). Number 0 is the connection itself.
+        self._pending_responses: dict[int, SimpleQueue[tuple[bool, Any]]] = {0: SimpleQueue()}
+        self._call_numbers = itertools.count(1)
         self._send_lock = threading.Lock()
-        self._received = 0  # messages
+        self._received_count = 0  # messages
         self._closing = False
         self._started_at = time.monotonic()
-        # Messages received before it, monotonic start time; the next message ends the silence.
+        # The last silence: how many messages had come before it, and its monotonic start time.
+        # The next message ends it.
         self._silence = (-1, 0.0)
-        ours, theirs = socket.socketpair()
-        ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", SEND_S, 0))
-        with theirs, open(log, "ab", opener=private_opener) as output:
+        server_socket, driver_socket = socket.socketpair()
+        server_socket.setsockopt(
+            socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", SEND_S, 0)
+        )
+        with driver_socket, open(log, "ab", opener=private_opener) as output:
             output.truncate(0)
             self._process = subprocess.Popen(
-                [sys.executable, *PROGRAM, str(theirs.fileno())],
-                pass_fds=[theirs.fileno()],
+                [sys.executable, *PROGRAM, str(driver_socket.fileno())],
+                pass_fds=[driver_socket.fileno()],
                 env=os.environ | cluster.here,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
                 start_new_session=True,  # so that Ctrl-C in the server's terminal does not reach it
             )
-        self._connection = Connection(ours.detach())
-        first = self._waiting[0]
+        self._connection = Connection(server_socket.detach())
+        connect_response = self._pending_responses[0]
         threading.Thread(target=self._receive, name="ray-answers", daemon=True).start()
         try:
             self._send(0, cluster)
-            connected, why = first.get(timeout=START_S)
+            connected, why = connect_response.get(timeout=START_S)
         except Empty:
-            connected, why = False, f"ray: no connection to {cluster.address} within {START_S:g} s"
-        del self._waiting[0]
+            connected = False
+            why = f"ray: no connection to {cluster.address} within {START_S:g} s"
+        del self._pending_responses[0]
         if not connected:
             self.end()
             raise Unavailable(str(why))
@@ -112,22 +117,21 @@ class DriverClient:
 
     @property
     def _silent_since(self) -> float | None:
-        received, since = self._silence
-        return since if received == self._received else None
+        """When a call found the driver silent (monotonic); None if a message has come since."""
+        count_before_silence, since = self._silence
+        return since if count_before_silence == self._received_count else None
 
     @property
     def problem(self) -> str | None:
         """Why the driver must be replaced; None: it works."""
         if not self.alive:
             return "the driver process exited"
-        if self._is_too_large() and not self._waiting:
+        if self._is_too_large() and not self._pending_responses:
             return "the driver process had grown too large, so a new one replaces it"
         since = self._silent_since
-        return (
-            "the driver process was stuck"
-            if since is not None and time.monotonic() - since > STUCK_S
-            else None
-        )
+        if since is not None and time.monotonic() - since > STUCK_S:
+            return "the driver process was stuck"
+        return None
 
     def _is_too_large(self) -> bool:
         if time.monotonic() - self._started_at < MIN_LIFE_S:
@@ -138,23 +142,28 @@ class DriverClient:
             return False
 
     def call(self, request: DriverRequest[Response]) -> Response:
-        number = next(self._numbers)
+        """Run a request in the driver, and return its response or raise its error.
+
+        Raises Unavailable if no response comes in time.
+        """
+        number = next(self._call_numbers)
         response = SimpleQueue[tuple[bool, Any]]()
-        received = self._received
+        count_before = self._received_count
         is_silent = self._silent_since is not None
         limit_s = SILENT_LIMIT_S if is_silent and request.is_frequent else request.limit_s
-        self._waiting[number] = response
+        self._pending_responses[number] = response
         try:
             self._send(number, (number, request))
             succeeded, value = response.get(timeout=limit_s)
         except Empty:
-            if self._received != received:
+            if self._received_count != count_before:  # the driver lives, only this call is slow
                 raise Unavailable(f"ray: no response within {limit_s:g} s") from None
-            if self._silence[0] != received:
-                self._silence = received, time.monotonic()
+            count_before_silence, _ = self._silence
+            if count_before_silence != count_before:  # a new silence begins
+                self._silence = count_before, time.monotonic()
             raise Unavailable("ray: the driver process does not respond") from None
         finally:
-            self._waiting.pop(number, None)
+            self._pending_responses.pop(number, None)
         if not succeeded:
             raise value
         return cast(Response, value)
@@ -166,28 +175,30 @@ class DriverClient:
         self._process.wait()
 
     def _send(self, number: int, message: Any) -> None:
+        """Send a message. If the driver has exited, fail the call ``number`` at once."""
         try:
             with self._send_lock:
                 self._connection.send(message)
         except OSError:
             self._process.kill()  # it may have received half a message
         if not self.alive:  # it may have exited before this call was registered
-            self._waiting[number].put((False, Unavailable(_EXITED)))
+            self._pending_responses[number].put((False, Unavailable(_EXITED)))
 
     def _receive(self) -> None:
+        """Hand each response to its caller until the driver's socket closes, then fail the rest."""
         with contextlib.suppress(EOFError, OSError):
             while True:
                 number, succeeded, value = self._connection.recv()
-                self._received += 1
-                waiting = self._waiting.get(number)
-                if waiting is not None:
-                    waiting.put((succeeded, value))
-                if number == 0 and succeeded:
+                self._received_count += 1
+                response = self._pending_responses.get(number)
+                if response is not None:
+                    response.put((succeeded, value))
+                if number == 0 and succeeded:  # that is how the driver reports a group's news
                     self._wake()
         self._process.kill()
         self._process.wait()
         self._connection.close()
-        for waiting in list(self._waiting.values()):
-            waiting.put((False, Unavailable(_EXITED)))
+        for response in list(self._pending_responses.values()):
+            response.put((False, Unavailable(_EXITED)))
         if not self._closing:
-            self._ended()
+            self._on_exit()

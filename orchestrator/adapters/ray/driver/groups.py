@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import ray
 from ray._private.state import actors
@@ -52,6 +52,9 @@ from workers.coordinator.arguments import PickledArgument, split_arguments
 from workers.system.node_tasks import cleanup_site, list_cleanup_sites, make_remote, start_on_node
 from workers.system.processes import clean_up_groups
 
+if TYPE_CHECKING:
+    from ray.actor import ActorHandle
+
 _log = logging.getLogger(__name__)
 
 LISTED_PER_S = 200  # reservations, on average, in the search for orphans
@@ -71,7 +74,7 @@ SWEEP_S = 15.0  # then the call fails; the node continues, and the next call che
 KERNEL_S = 30.0  # how long to wait for killed processes that hang in the kernel
 # The coordinator must live as long as Ray; Ray ignores a soft node affinity here.
 ON_HEAD = {"node:__internal_head__": 0.0001}
-_HERE = ThreadPoolExecutor(1, "sweep")
+_LOCAL_CLEANUP_THREAD = ThreadPoolExecutor(1, "sweep")
 _GROUP = re.compile(rf"({JOB})\.(\d+)\.")
 
 
@@ -87,29 +90,33 @@ class RayGroups:
     def __init__(
         self, wake: Callable[[], None], namespace: str, here: bool, warm: WarmPolicy
     ) -> None:
-        """``here``: the whole cluster runs on this machine, so orphans can be cleaned up without
-        Ray tasks.
+        """Set up the adapter, without calling Ray.
+
+        ``here``: the whole cluster runs on this machine, so orphans can be cleaned up without Ray
+        tasks.
         """
         self._wake = wake
         self._warm = warm
-        # Their names, and until when these serve.
-        self._reservations: tuple[list[str], float] = [], 0.0
+        # The names of all placement groups, and the monotonic time until which they are reused.
+        self._cached_reservations: tuple[list[str], float] = [], 0.0
         self._orphans = OrphanFinder(namespace, here)
-        begin, result = (_begin_here, _done_here) if here else (_begin_cleanup, _poll_cleanup)
+        begin, result = (
+            (_begin_local_cleanup, _poll_local_cleanup) if here else (_begin_cleanup, _poll_cleanup)
+        )
         # By whether snapshots stay.
-        self._sweeps = {
+        self._cleanups = {
             keep: ClusterCleanup(partial(begin, keep), result) for keep in (False, True)
         }
-        # Group being removed: its nodes, because its placement groups are removed first.
-        self._placed: dict[str, set[str]] = {}
-        # Group: the nodes of its copy holders, which have no placement group.
-        self._holding: dict[str, set[str]] = {}
-        # Group of which only killed processes are left: monotonic time since then.
-        self._killed: dict[str, float] = {}
-        # Group: its coordinator, if it responded last time.
-        self._answered: dict[tuple[str, int], Any] = {}
-        # Group: pending call for its next news, number of the last news.
-        self._awaited: dict[tuple[str, int], tuple[Any, int]] = {}
+        # By group that is being removed. We remember them, because its placement groups go first.
+        self._reserved_node_ids: dict[str, set[str]] = {}
+        # By group: the ids of its copy holders' nodes, which have no placement group.
+        self._copy_holder_ids: dict[str, set[str]] = {}
+        # By group of which only killed processes are left. The time is monotonic.
+        self._killed_since: dict[str, float] = {}
+        # The coordinators that answered the last ``observe``, by group.
+        self._responsive: dict[tuple[str, int], ActorHandle] = {}
+        # By group: the pending call for its next news, and the number of its last news.
+        self._news_calls: dict[tuple[str, int], tuple[ray.ObjectRef, int]] = {}
 
     def observe(
         self, keys: Sequence[tuple[str, int]], fence: int | None
@@ -119,56 +126,62 @@ class RayGroups:
     def _observe(
         self, keys: Sequence[tuple[str, int]], fence: int | None
     ) -> dict[tuple[str, int], GroupView]:
+        """Ask the coordinators of these groups for their reports, all at once."""
         # Coordinators that responded last time are called directly, which works even while Ray's
         # control service hangs. All others are looked up with two queries in total, because a busy
         # Ray is too slow for queries per group.
-        answered = self._answered
-        self._answered = {}
-        exists = self._existing_in_ray() if any(key not in answered for key in keys) else set()
+        responsive = self._responsive
+        self._responsive = {}
+        needs_lookup = any(key not in responsive for key in keys)
+        existing = self._list_groups_in_ray() if needs_lookup else set()
         views: dict[tuple[str, int], GroupView] = {}
-        asked: dict[Any, tuple[str, int]] = {}
-        coordinators: dict[tuple[str, int], Any] = {}
+        key_by_call: dict[ray.ObjectRef, tuple[str, int]] = {}
+        coordinators: dict[tuple[str, int], ActorHandle] = {}
         for key in keys:
-            coordinator = answered.get(key) or (
-                _coordinator(group_key(*key)) if key in exists else None
-            )
+            coordinator = responsive.get(key)
+            if coordinator is None and key in existing:
+                coordinator = _find_coordinator(group_key(*key))
             if coordinator is not None:
-                asked[coordinator.report.remote(fence=fence)] = key
+                key_by_call[coordinator.report.remote(fence=fence)] = key
                 coordinators[key] = coordinator
             else:
-                placed = key in exists and list_reserved_nodes(group_key(*key))
-                views[key] = GroupView(GroupPresence.SILENT if placed else GroupPresence.ABSENT)
-        done, _ = (
-            ray.wait(list(asked), num_returns=len(asked), timeout=REPORT_S) if asked else ([], [])
-        )
-        for ref, key in asked.items():
+                has_nodes = key in existing and list_reserved_nodes(group_key(*key))
+                views[key] = GroupView(GroupPresence.SILENT if has_nodes else GroupPresence.ABSENT)
+        done: list[ray.ObjectRef] = []
+        if key_by_call:
+            done, _ = ray.wait(list(key_by_call), num_returns=len(key_by_call), timeout=REPORT_S)
+        for call, key in key_by_call.items():
             views[key] = GroupView(GroupPresence.SILENT)
-            if ref in done:
+            if call in done:
                 with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
-                    views[key] = GroupView(GroupPresence.PRESENT, ray.get(ref))
-        self._answered = {
+                    views[key] = GroupView(GroupPresence.PRESENT, ray.get(call))
+        self._responsive = {
             key: coordinator
             for key, coordinator in coordinators.items()
             if views[key].presence is GroupPresence.PRESENT
         }
-        self._await_news(self._answered)
+        self._await_news(self._responsive)
         return views
 
-    def _await_news(self, coordinators: dict[tuple[str, int], Any]) -> None:
-        awaited: dict[tuple[str, int], tuple[Any, int]] = {}
+    def _await_news(self, coordinators: dict[tuple[str, int], ActorHandle]) -> None:
+        """Keep one long poll open on each coordinator, which wakes the server when it has news."""
+        news_calls: dict[tuple[str, int], tuple[ray.ObjectRef, int]] = {}
         for key, coordinator in coordinators.items():
-            ref, seen = self._awaited.get(key, (None, -1))
-            if ref is not None and not ray.wait([ref], timeout=0)[0]:
-                awaited[key] = (ref, seen)
-                continue
-            try:
-                seen = seen if ref is None else ray.get(ref)
-            except ray.exceptions.RayError:
-                continue  # a restarted coordinator counts from zero; the next ``observe`` calls it
-            ref = coordinator.news.remote(seen=seen)
-            ref.future().add_done_callback(lambda _: self._wake())
-            awaited[key] = (ref, seen)
-        self._awaited = awaited
+            call, last_number = self._news_calls.get(key, (None, -1))
+            if call is not None:
+                finished, _ = ray.wait([call], timeout=0)
+                if not finished:
+                    news_calls[key] = (call, last_number)
+                    continue
+                try:
+                    last_number = ray.get(call)
+                except ray.exceptions.RayError:
+                    # A restarted coordinator counts from zero. The next ``observe`` calls it.
+                    continue
+            call = coordinator.news.remote(seen=last_number)
+            call.future().add_done_callback(lambda _: self._wake())
+            news_calls[key] = (call, last_number)
+        self._news_calls = news_calls
 
     def existing(self, spared: Collection[str] = ()) -> set[tuple[str, int]]:
         """Return (job id, attempt) of every group that still has anything in Ray or on a node.
@@ -177,25 +190,29 @@ class RayGroups:
         """
         return call_with_timeout(
             lambda: (
-                self._existing_in_ray(may_lag=True)
-                | _keys(f"{key}." for key in self._orphans.groups(spared))
+                self._list_groups_in_ray(may_lag=True)
+                | _parse_group_keys(f"{key}." for key in self._orphans.groups(spared))
             )
         )
 
-    def _existing_in_ray(self, may_lag: bool = False) -> set[tuple[str, int]]:
-        """``may_lag``: new reservations may be missing.
+    def _list_groups_in_ray(self, may_lag: bool = False) -> set[tuple[str, int]]:
+        """Return (job id, attempt) of each group that has an actor or a placement group.
 
-        Ray lists all that it ever had, which gets too slow for each pass.
+        ``may_lag``: use a recent list of placement groups, which may lack new ones. Ray lists all
+        that it ever had, which gets too slow for each pass.
         """
-        found = _keys(ray.util.list_named_actors())
-        names, valid_until = self._reservations
+        with_actors = _parse_group_keys(ray.util.list_named_actors())
+        names, valid_until = self._cached_reservations
         if not may_lag or time.monotonic() >= valid_until:
             table = ray.util.placement_group_table().values()
             names = [group["name"] for group in table if group["state"] != "REMOVED"]
-            self._reservations = names, time.monotonic() + len(table) // LISTED_PER_S
-        return found | _keys(name for name in names if _keys([name]) - found and _is_ours(name))
+            self._cached_reservations = names, time.monotonic() + len(table) // LISTED_PER_S
+        # Each ``_is_ours`` is a call to Ray, so skip the groups that are known from their actors.
+        others = [name for name in names if _parse_group_keys([name]) - with_actors]
+        return with_actors | _parse_group_keys(name for name in others if _is_ours(name))
 
     def create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
+        """Reserve an attempt's nodes, and start its coordinator and first agents."""
         if spec.unix_user and not spec.unix_user.optional:
             check_certificates_for_unix_user()
         warm = base_framework(spec.framework) in self._warm.frameworks
@@ -205,7 +222,8 @@ class RayGroups:
         )
 
     def _create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
-        if _coordinator(spec.key) is not None:  # it may have released some of these nodes by now
+        # An existing coordinator may have released some nodes, which we must not reserve again.
+        if _find_coordinator(spec.key) is not None:
             return
         _call_for_each_node(partial(reserve_node, spec), spec.nodes)
         make_remote(Coordinator).options(
@@ -225,8 +243,10 @@ class RayGroups:
                 make_agent(pickled, node, secrets)
 
     def revise(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
+        """Pass changed budgets and secrets to a coordinator. Does nothing if it does not answer."""
+
         def ask() -> None:
-            coordinator = _coordinator(spec.key)
+            coordinator = _find_coordinator(spec.key)
             if coordinator is not None:
                 with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
                     call = coordinator.revise.remote(
@@ -237,11 +257,13 @@ class RayGroups:
         call_with_timeout(ask, REPORT_S + 2.0)
 
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
-        if grant.copy_holder is not None:  # its agent may be dead by the time of the removal
-            self._holding[spec.key] = {grant.copy_holder.node_id}
+        """Reserve new nodes for a running group, and tell its coordinator about them."""
+        # Remember the node for the group's removal, because its agent may be dead by then.
+        if grant.copy_holder is not None:
+            self._copy_holder_ids[spec.key] = {grant.copy_holder.node_id}
 
         def ask() -> None:
-            coordinator = _coordinator(spec.key)
+            coordinator = _find_coordinator(spec.key)
             if coordinator is not None:
                 for place in grant.nodes:
                     reserve_node(spec, place)
@@ -259,8 +281,10 @@ class RayGroups:
         fence: int,
         will_resume: bool = False,
     ) -> None:
+        """Ask a coordinator to end its ranks. Does nothing if it does not answer."""
+
         def ask() -> None:
-            coordinator = _coordinator(group_key(job_id, attempt))
+            coordinator = _find_coordinator(group_key(job_id, attempt))
             if coordinator is not None:
                 with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
                     try:
@@ -270,7 +294,7 @@ class RayGroups:
                             ),
                             timeout=REPORT_S,
                         )
-                    except TypeError:  # a coordinator of 0.2
+                    except TypeError:  # a coordinator of 0.2 lacks ``will_resume``
                         ray.get(
                             coordinator.end.remote(grace_s=grace_s, save=save, fence=fence),
                             timeout=REPORT_S,
@@ -279,25 +303,27 @@ class RayGroups:
         call_with_timeout(ask, REPORT_S + 2.0)
 
     def drill(self, job_id: str, attempt: int, fault: str, rank: int) -> str:
-        return str(self._request(job_id, attempt, "drill", fault=fault, rank=rank))
+        return str(self._ask_coordinator(job_id, attempt, "drill", fault=fault, rank=rank))
 
     def profile(self, job_id: str, attempt: int, profile: Profile) -> None:
-        self._request(job_id, attempt, "profile", profile=profile)
+        self._ask_coordinator(job_id, attempt, "profile", profile=profile)
 
     def stacks(self, job_id: str, attempt: int) -> dict[int, str]:
-        return dict(self._request(job_id, attempt, "stacks"))
+        return dict(self._ask_coordinator(job_id, attempt, "stacks"))
 
     def open_exec(self, job_id: str, attempt: int, order: ExecOrder) -> tuple[int, str]:
+        """Prepare a command beside a rank. Return its node's index and the masked command."""
         method = "open_exec" if order.by_admin else "open_member_exec"
-        node, command = self._request(job_id, attempt, method, order=order)
+        node, command = self._ask_coordinator(job_id, attempt, method, order=order)
         return node, command
 
     def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> Any:
+        """Call ``method`` on the agent that runs a command. Raises ValueError if that has ended."""
         arguments = dict(zip(EXEC_PARAMETERS[method], args, strict=True))
 
         def ask() -> Any:
             try:
-                agent = _actor(agent_name(group_key(job_id, attempt), node))
+                agent = _find_actor(agent_name(group_key(job_id, attempt), node))
                 if agent is not None:
                     return ray.get(getattr(agent, method).remote(**arguments), timeout=EXEC_S)
             except ray.exceptions.RayTaskError as error:
@@ -313,11 +339,11 @@ class RayGroups:
 
         return call_with_timeout(ask, EXEC_S + 2.0)
 
-    def _request(self, job_id: str, attempt: int, method: str, **arguments: object) -> Any:
+    def _ask_coordinator(self, job_id: str, attempt: int, method: str, **arguments: object) -> Any:
         """Pass a user's request to the coordinator. Raises ValueError with its refusal."""
 
         def ask() -> Any:
-            coordinator = _coordinator(group_key(job_id, attempt))
+            coordinator = _find_coordinator(group_key(job_id, attempt))
             if coordinator is None:
                 raise ValueError(
                     "the job has no running processes at the moment; try again when it trains"
@@ -339,67 +365,69 @@ class RayGroups:
         )
 
     def _remove(self, key: str, fence: int, keep_snapshots: bool) -> bool:
-        coordinator = _coordinator(key)
+        """End a group's actors and processes, and release its nodes.
+
+        Return whether Ray has confirmed that nothing is left.
+        """
+        coordinator = _find_coordinator(key)
         places = list_reserved_nodes(key)
-        self._placed.setdefault(key, set()).update(place.node_id for place in places)
-        # First, because ``close`` ends them.
-        self._holding.setdefault(key, set()).update(_find_copy_holders(key, places))
-        clean = False
-        if coordinator is not None and _has_started(coordinator):
-            with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
-                try:
-                    clean = ray.get(
-                        coordinator.close.remote(fence=fence, keep_snapshots=keep_snapshots),
-                        timeout=CLOSE_S,
-                    )
-                except TypeError:  # a coordinator of 0.2
-                    clean = ray.get(coordinator.close.remote(fence=fence), timeout=CLOSE_S)
+        self._reserved_node_ids.setdefault(key, set()).update(place.node_id for place in places)
+        # Find the copy holders now, because closing the coordinator ends them.
+        self._copy_holder_ids.setdefault(key, set()).update(_find_copy_holders(key, places))
+        has_cleaned_up = False
         if coordinator is not None:
+            has_cleaned_up = _close_coordinator(coordinator, fence, keep_snapshots)
             ray.kill(coordinator)
-        for actor in _agents(key):
+        for actor in _list_agents(key):
             ray.kill(actor)
         _call_for_each_node(partial(release_node, key), places)
-        if not clean:
-            self._sweep(key, self._placed.get(key, set()), keep_snapshots)
+        if not has_cleaned_up:
+            self._sweep(key, self._reserved_node_ids.get(key, set()), keep_snapshots)
         deadline = time.monotonic() + 5.0
         while time.monotonic() < deadline:
-            if _coordinator(key) is None and not _agents(key) and not list_reserved_nodes(key):
+            if (
+                _find_coordinator(key) is None
+                and not _list_agents(key)
+                and not list_reserved_nodes(key)
+            ):
                 self._orphans.removed(key)
-                self._killed.pop(key, None)
-                self._placed.pop(key, None)
-                self._holding.pop(key, None)
+                self._killed_since.pop(key, None)
+                self._reserved_node_ids.pop(key, None)
+                self._copy_holder_ids.pop(key, None)
                 return True
             time.sleep(0.05)
         return False
 
-    def _sweep(self, key: str, nodes: set[str], keep_snapshots: bool) -> None:
+    def _sweep(self, key: str, node_ids: set[str], keep_snapshots: bool) -> None:
         """End a group's processes and free its shared memory without agents.
 
         Covers all living nodes if the group's nodes are unknown. A process that survives SIGKILL
         hangs in the kernel, in a driver or file system. It executes no more code, so the job can
         continue. A later search for orphans removes what it leaves behind.
+
+        Raises Unavailable while a node has not finished, or for KERNEL_S while a process hangs.
         """
-        living = {node["NodeID"]: cleanup_site(node) for node in ray.nodes() if node["Alive"]}
-        swept = (nodes & living.keys() or set(living)) | (
-            self._holding.get(key, set()) & living.keys()
+        living_sites = {node["NodeID"]: cleanup_site(node) for node in ray.nodes() if node["Alive"]}
+        swept_ids = (node_ids & living_sites.keys()) or set(living_sites)
+        swept_ids |= self._copy_holder_ids.get(key, set()) & living_sites.keys()
+        survivors, late_sites = self._cleanups[keep_snapshots].sweep(
+            key, {living_sites[node_id] for node_id in swept_ids}, SWEEP_S
         )
-        left, late = self._sweeps[keep_snapshots].sweep(
-            key, {living[node] for node in swept}, SWEEP_S
-        )
-        killed = [
+        hanging = [
             f"processes {pids} on node {site} hang in the kernel after SIGKILL"
-            for site, pids in left.items()
+            for site, pids in survivors.items()
         ]
-        unknown = [
-            f"node {site} did not end the group's processes within {SWEEP_S:g} s" for site in late
+        unfinished = [
+            f"node {site} did not end the group's processes within {SWEEP_S:g} s"
+            for site in late_sites
         ]
-        waited_s = (
-            time.monotonic() - self._killed.setdefault(key, time.monotonic()) if killed else 0.0
-        )
-        if unknown or (killed and waited_s < KERNEL_S):
-            raise Unavailable("; ".join(killed + unknown))
-        if killed:
-            _log.warning("group %s counts as ended, although %s", key, "; ".join(killed))
+        waited_s = 0.0
+        if hanging:
+            waited_s = time.monotonic() - self._killed_since.setdefault(key, time.monotonic())
+        if unfinished or (hanging and waited_s < KERNEL_S):
+            raise Unavailable("; ".join(hanging + unfinished))
+        if hanging:
+            _log.warning("group %s counts as ended, although %s", key, "; ".join(hanging))
 
 
 def _call_for_each_node(call: Callable[[NodePlace], None], places: Sequence[NodePlace]) -> None:
@@ -408,26 +436,39 @@ def _call_for_each_node(call: Callable[[NodePlace], None], places: Sequence[Node
         list(pool.map(call, places))
 
 
-def _coordinator(key: str) -> Any | None:
-    return _actor(coordinator_name(key))
+def _close_coordinator(coordinator: ActorHandle, fence: int, keep_snapshots: bool) -> bool:
+    """Ask a coordinator to clean up its group's nodes, and return whether it did."""
+    has_cleaned_up = False
+    if _has_started(coordinator):
+        with contextlib.suppress(ray.exceptions.RayError), _translate_stale_server():
+            try:
+                call = coordinator.close.remote(fence=fence, keep_snapshots=keep_snapshots)
+                has_cleaned_up = ray.get(call, timeout=CLOSE_S)
+            except TypeError:  # a coordinator of 0.2 lacks ``keep_snapshots``
+                has_cleaned_up = ray.get(coordinator.close.remote(fence=fence), timeout=CLOSE_S)
+    return has_cleaned_up
 
 
-def _agents(key: str, except_on: Sequence[NodePlace] = ()) -> list[Any]:
+def _find_coordinator(key: str) -> ActorHandle | None:
+    return _find_actor(coordinator_name(key))
+
+
+def _list_agents(key: str, except_on: Sequence[NodePlace] = ()) -> list[ActorHandle]:
     """Return the living agents of the group."""
     skipped = {agent_name(key, place.index) for place in except_on}
-    found = [
-        _actor(name)
+    agents = [
+        _find_actor(name)
         for name in ray.util.list_named_actors()
         if name.startswith(f"{key}.agent.") and name not in skipped
     ]
-    return [actor for actor in found if actor is not None]
+    return [actor for actor in agents if actor is not None]
 
 
 def _find_copy_holders(key: str, reservations: Sequence[NodePlace]) -> set[str]:
     """Return the ids of the nodes where a group has an agent without a reservation."""
     return {
         actors(agent._actor_id.hex()).get("Address", {}).get("NodeID", "")
-        for agent in _agents(key, except_on=reservations)
+        for agent in _list_agents(key, except_on=reservations)
     }
 
 
@@ -441,25 +482,31 @@ def _is_ours(placement_group: str) -> bool:
     return False
 
 
-def _begin_here(keep_snapshots: bool, site: str, keys: list[str]) -> Future[dict[str, list[int]]]:
-    return _HERE.submit(clean_up_groups, keys, keep_snapshots)
+def _begin_local_cleanup(
+    keep_snapshots: bool, site: str, keys: list[str]
+) -> Future[dict[str, list[int]]]:
+    return _LOCAL_CLEANUP_THREAD.submit(clean_up_groups, keys, keep_snapshots)
 
 
-def _done_here(task: Future[dict[str, list[int]]]) -> dict[str, list[int]] | None:
+def _poll_local_cleanup(task: Future[dict[str, list[int]]]) -> dict[str, list[int]] | None:
     return task.result() if task.done() else None
 
 
 def _begin_cleanup(keep_snapshots: bool, site: str, keys: list[str]) -> Any:
+    """Start a Ray task that cleans up the groups ``keys`` at a cleanup site."""
     node = list_cleanup_sites().get(site)
     if node is None:
         raise Unavailable(f"node {site} has just left the cluster")
-    # Nodes of 0.2 take only the keys.
-    return start_on_node(node, clean_up_groups, keys, *([True] if keep_snapshots else []))
+    if keep_snapshots:
+        return start_on_node(node, clean_up_groups, keys, keep_snapshots)
+    return start_on_node(node, clean_up_groups, keys)  # nodes of 0.2 take only the keys
 
 
 def _poll_cleanup(task: Any) -> dict[str, list[int]] | None:
+    """Return by group the pids that survived a cleanup task, or None while it runs."""
     try:
-        return ray.get(task) if ray.wait([task], timeout=0)[0] else None
+        finished, _ = ray.wait([task], timeout=0)
+        return ray.get(task) if finished else None
     except (
         ray.exceptions.TaskUnschedulableError,
         ray.exceptions.NodeDiedError,
@@ -479,11 +526,12 @@ def _translate_stale_server() -> Iterator[None]:
         raise
 
 
-def _keys(names: Iterable[str]) -> set[tuple[str, int]]:
+def _parse_group_keys(names: Iterable[str]) -> set[tuple[str, int]]:
+    """Return (job id, attempt) for each name that starts with ``<job>.<attempt>.``."""
     return {(match[1], int(match[2])) for name in names if (match := _GROUP.match(name))}
 
 
-def _has_started(actor: Any) -> bool:
+def _has_started(actor: ActorHandle) -> bool:
     """Return whether the actor's process accepts calls.
 
     Waiting for one that still starts would delay its removal.
@@ -491,7 +539,7 @@ def _has_started(actor: Any) -> bool:
     return bool(actors(actor._actor_id.hex()).get("State") == "ALIVE")
 
 
-def _actor(name: str) -> Any | None:
+def _find_actor(name: str) -> ActorHandle | None:
     with contextlib.suppress(ValueError):
         return ray.get_actor(name)
     return None

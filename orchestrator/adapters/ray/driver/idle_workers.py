@@ -45,33 +45,36 @@ class RefillState(NamedTuple):
 
 
 def decide_refill(
-    before: RefillState, idle: int, used: frozenset[int], has_job: bool, now: float
+    before: RefillState, idle: int, used_pids: frozenset[int], has_job: bool, now: float
 ) -> tuple[bool, RefillState]:
     """Return whether to start a worker on a node with ``idle`` unused ones, and what to remember.
 
-    PURE.
+    ``used_pids``: the pids of its workers that have run something. ``has_job``: one of them holds
+    resources, so the refill waits a little. PURE.
     """
     if idle:
-        return False, RefillState(None, used)
+        return False, RefillState(None, used_pids)
     due_at = before.due_at
     # The worker that we asked for may have come and been taken between two checks.
-    if due_at is None or used - before.used:
+    if due_at is None or used_pids - before.used:
         due_at = now + (REFILL_DELAY_S if has_job else 0)
-    return now >= due_at, RefillState(now + WORKER_START_S if now >= due_at else due_at, used)
+    if now < due_at:
+        return False, RefillState(due_at, used_pids)
+    return True, RefillState(now + WORKER_START_S, used_pids)  # ask again if none has come by then
 
 
-def skip_delay(known: RefillState, now: float) -> RefillState:
+def skip_delay(state: RefillState, now: float) -> RefillState:
     """Make a refill due that only waits for its job to start.
 
     One whose worker may be starting keeps its time. PURE.
     """
-    is_delayed = known.due_at is not None and known.due_at <= now + REFILL_DELAY_S
-    return known._replace(due_at=now) if is_delayed else known
+    is_delayed = state.due_at is not None and state.due_at <= now + REFILL_DELAY_S
+    return state._replace(due_at=now) if is_delayed else state
 
 
 def may_rest(refills: Iterable[RefillState], since_event_s: float) -> bool:
     """Return whether the next check can wait for an event. PURE."""
-    return since_event_s >= ALERT_S and all(one.due_at is None for one in refills)
+    return since_event_s >= ALERT_S and all(refill.due_at is None for refill in refills)
 
 
 class IdleWorkers:
@@ -85,7 +88,7 @@ class IdleWorkers:
     def __init__(
         self, leads: Callable[[], bool], activity: threading.Event, job_ends: threading.Event
     ) -> None:
-        self._leads = leads
+        self._is_leader = leads
         self._activity = activity
         self._job_ends = job_ends
         self._event_at = time.monotonic()
@@ -93,6 +96,7 @@ class IdleWorkers:
         threading.Thread(target=self._run, name="idle-workers", daemon=True).start()
 
     def _run(self) -> None:
+        """Keep checking all living nodes while this server leads, and refill their workers."""
         import ray
 
         # The driver needs the same for its first job.
@@ -101,12 +105,12 @@ class IdleWorkers:
         with ThreadPoolExecutor(8, "idle-workers") as pool:
             while True:
                 self._wait_for_check()
-                tend = partial(self._tend, at_once=self._job_ends.is_set())
+                tend = partial(self._check_node, at_once=self._job_ends.is_set())
                 self._job_ends.clear()
                 try:
                     nodes = (
                         {node["NodeID"]: node for node in ray.nodes() if node["Alive"]}
-                        if self._leads()
+                        if self._is_leader()
                         else {}
                     )
                     self._refills = dict(zip(nodes, pool.map(tend, nodes.values()), strict=True))
@@ -115,47 +119,51 @@ class IdleWorkers:
                     time.sleep(WORKER_START_S)
 
     def _wait_for_check(self) -> None:
-        least_s = len(self._refills) / NODES_PER_S
-        time.sleep(least_s)
-        self._job_ends.wait(max(0.0, CHECK_S - least_s))
+        """Sleep until the next check: briefly after an event, and long while all is quiet."""
+        min_pause_s = len(self._refills) / NODES_PER_S
+        time.sleep(min_pause_s)
+        self._job_ends.wait(max(0.0, CHECK_S - min_pause_s))
         if may_rest(self._refills.values(), time.monotonic() - self._event_at):
             self._activity.wait(QUIET_CHECK_S - CHECK_S)
         if self._activity.is_set():
             self._activity.clear()
             self._event_at = time.monotonic()
 
-    def _tend(self, node: dict[str, Any], at_once: bool) -> RefillState:
-        known = self._refills.get(node["NodeID"], RefillState())
-        return _refill_node(
-            node, skip_delay(known, time.monotonic()) if at_once else known, at_once=at_once
-        )
+    def _check_node(self, node: dict[str, Any], at_once: bool) -> RefillState:
+        """Refill a node if needed, and return its new state. ``at_once``: without the delay."""
+        state = self._refills.get(node["NodeID"], RefillState())
+        if at_once:
+            state = skip_delay(state, time.monotonic())
+        return _refill_node(node, state, at_once=at_once)
 
 
 def add_worker(node_id: str, cancelled: threading.Event) -> None:
-    """Wait until a node has a second unused worker, so that an actor that is not urgent leaves one
-    for a job.
+    """Start a second unused worker on a node, and wait until it is there.
 
-    Gives up in the end.
+    An actor that is not urgent then leaves one for a job. Gives up after WORKER_START_S, or when
+    ``cancelled`` is set.
     """
     import ray
 
     node = next((node for node in ray.nodes() if node["NodeID"] == node_id), None)
-    known = RefillState(due_at=0.0)
+    state = RefillState(due_at=0.0)
     deadline = time.monotonic() + WORKER_START_S
     while (
         node
-        and known.due_at is not None
+        and state.due_at is not None
         and time.monotonic() < deadline
         and not cancelled.wait(ADDING_CHECK_S)
     ):
-        known = _refill_node(node, known, reserved=1)
+        state = _refill_node(node, state, reserved=1)
 
 
 def _refill_node(
-    node: dict[str, Any], known: RefillState, reserved: int = 0, at_once: bool = False
+    node: dict[str, Any], state: RefillState, reserved: int = 0, at_once: bool = False
 ) -> RefillState:
-    """Apply ``decide_refill`` to the unused workers beyond the ``reserved`` ones, once
-    those exist.
+    """Ask a node's raylet for its workers, start one if that is due, and return the new state.
+
+    ``reserved``: unused workers that do not count; nothing happens until these exist. ``at_once``:
+    do not wait for a job that has just taken a worker.
     """
     import ray
     from ray._common.network_utils import build_address
@@ -164,28 +172,33 @@ def _refill_node(
     from ray.core.generated.node_manager_pb2 import GetNodeStatsRequest, PrestartWorkersRequest
     from ray.core.generated.node_manager_pb2_grpc import NodeManagerServiceStub
 
-    job = bytes.fromhex(ray.get_runtime_context().get_job_id())
+    ray_job_id = bytes.fromhex(ray.get_runtime_context().get_job_id())
     address = build_address(node["NodeManagerAddress"], node["NodeManagerPort"])
     try:
         with init_grpc_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
             raylet = NodeManagerServiceStub(channel)
             workers = raylet.GetNodeStats(GetNodeStatsRequest(), timeout=CALL_S).core_workers_stats
-            ours = [one for one in workers if one.worker_type == WORKER and one.job_id == job]
-            used, has_job = (
-                frozenset(one.pid for one in ours if one.num_executed_tasks),
-                any(one.used_resources for one in ours),
+            our_workers = [
+                worker
+                for worker in workers
+                if worker.worker_type == WORKER and worker.job_id == ray_job_id
+            ]
+            used_pids = frozenset(worker.pid for worker in our_workers if worker.num_executed_tasks)
+            has_job = any(worker.used_resources for worker in our_workers)
+            idle_count = len(our_workers) - len(used_pids) - reserved
+            if idle_count < 0:
+                return state
+            should_start, state = decide_refill(
+                state, idle_count, used_pids, has_job and not at_once, time.monotonic()
             )
-            idle = len(ours) - len(used) - reserved
-            if idle < 0:
-                return known
-            start, known = decide_refill(
-                known, idle, used, has_job and not at_once, time.monotonic()
-            )
-            if start:
+            if should_start:
                 request = PrestartWorkersRequest(
-                    language=PYTHON, job_id=job, keep_alive_duration_secs=KEEP_S, num_workers=1
+                    language=PYTHON,
+                    job_id=ray_job_id,
+                    keep_alive_duration_secs=KEEP_S,
+                    num_workers=1,
                 )
                 raylet.PrestartWorkers(request, timeout=CALL_S)
     except grpc.RpcError as error:  # the node is busy or gone
         _log.debug("node %s gets no idle worker: %s", address, error)
-    return known
+    return state

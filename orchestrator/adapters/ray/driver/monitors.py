@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from orchestrator.adapters.ray.session import call_with_timeout
 from orchestrator.core.nodes.names import HEAD, name_of_raylet
@@ -31,6 +31,9 @@ from workers.health.recording import Recording
 from workers.health.rules import HealthConfig
 from workers.health.tracking import HealthRules, make_warning
 from workers.system.node_tasks import start_on_node
+
+if TYPE_CHECKING:
+    from ray.actor import ActorHandle
 
 _log = logging.getLogger(__name__)
 TICK_S = 0.5
@@ -64,22 +67,22 @@ class MonitoredNode:
     node_id: str
     address: str
     gpus: float
-    start_at: float
+    start_at: float  # when its next monitor may start
     runs_jobs: bool = True
-    actor: Any = None
-    failures: int = 0
+    actor: ActorHandle | None = None  # its monitor
+    failures: int = 0  # monitors that ended since the last answer
     asked_at: float | None = None  # of the open poll
     error: str | None = None  # with which it failed
     next_poll_at: float = 0.0
     silent_since: float | None = None  # the first poll that got no answer, across restarts
-    number: int = -1  # of the newest answer
+    number: int = -1  # of the newest answer; -1 until this monitor has answered
     report: HealthReport | None = None
     clock_offset_s: float | None = None
     listed_at: float = field(default_factory=time.time)  # Unix seconds
 
 
 def common_offset(offsets: list[float]) -> float:
-    """Return the offset that most machines share.
+    """Return the offset from the server's clock that most machines share, in seconds.
 
     It is not 0 if the wrong clock is the server's.
     """
@@ -87,22 +90,19 @@ def common_offset(offsets: list[float]) -> float:
 
 
 def report_machine(workers: Sequence[MonitoredNode]) -> HealthReport | None:
-    """Return what the monitors of one name have found; None if none has answered."""
+    """Merge the reports of the workers that share a machine's name; None if none has answered."""
     reports = {worker.node_id: worker.report for worker in workers if worker.report is not None}
     if len(workers) == 1 or not reports:
         return workers[0].report
     merged = machine_reports.merge_reports(reports)
-    since = workers[-1].listed_at  # a dead predecessor has not answered since
-    if (
-        len(
-            {
-                load_monitor_state(report.memory).real.boot_id
-                for report in reports.values()
-                if report.at > since and report.settled
-            }
-        )
-        > 1
-    ):
+    # Count only reports since the newest worker came, so that a dead predecessor has none.
+    since = workers[-1].listed_at
+    boot_ids = {
+        load_monitor_state(report.memory).real.boot_id
+        for report in reports.values()
+        if report.at > since and report.settled
+    }
+    if len(boot_ids) > 1:
         message = "Different machines have this name, so they share cordons and faults"
         remedy = "Give each its own host name or --name."
         merged = replace(
@@ -146,7 +146,7 @@ class RayMonitors:
         self._activity = activity
         self._here = here
         self._warm = warm
-        self._wanted: MonitorSettings | None = None
+        self._settings: MonitorSettings | None = None
         self._nodes: dict[str, MonitoredNode] = {}  # by id, oldest first; replaced, never changed
         self._machines: dict[str, list[MonitoredNode]] = {}  # the same by name
         self._listed_at = 0.0
@@ -160,7 +160,11 @@ class RayMonitors:
         memories: Mapping[str, str],
         recordings: Mapping[str, Recording],
     ) -> dict[str, HealthReport]:
-        self._wanted = MonitorSettings(config, storage, memories, recordings, time.monotonic())
+        """Return the newest report of each machine by name, without waiting for any monitor.
+
+        The arguments are kept for the polling thread, which runs only while this is called.
+        """
+        self._settings = MonitorSettings(config, storage, memories, recordings, time.monotonic())
         return {
             name: report
             for name, workers in self._machines.items()
@@ -169,47 +173,52 @@ class RayMonitors:
 
     def are_wanted(self) -> bool:
         """Return whether the server asks for reports, which only the leading one does."""
-        return self._wanted is not None and time.monotonic() - self._wanted.at <= UNWANTED_S
+        return self._settings is not None and time.monotonic() - self._settings.at <= UNWANTED_S
 
     def clear(self, name: str, condition_type: str | None) -> HealthReport:
+        """End a machine's conditions of one type, or (None) all, and return its new report."""
         reports = {}
-        for node, actor in self._running(name):
-            (cleared,) = _get([actor.clear.remote(time.time(), condition_type)], RESPONSE_S)
-            self._accept(node, actor, cleared)
+        for node, actor in self._await_monitors(name):
+            (cleared,) = _await_answers(
+                [actor.clear.remote(time.time(), condition_type)], RESPONSE_S
+            )
+            self._accept_answer(node, actor, cleared)
             reports[node.node_id] = cleared.report
         return machine_reports.merge_reports(reports)
 
     def check(self, name: str, level: CheckLevel) -> tuple[CheckResult, ...]:
         try:
             return machine_reports.merge_checks(
-                self._check_worker(node, actor, level) for node, actor in self._running(name)
+                self._check_worker(node, actor, level) for node, actor in self._await_monitors(name)
             )
         except Unavailable as error:
             return (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
 
     def _check_worker(
-        self, node: MonitoredNode, actor: Any, level: CheckLevel
+        self, node: MonitoredNode, actor: ActorHandle, level: CheckLevel
     ) -> tuple[CheckResult, ...]:
-        # They may see each other's GPUs.
-        workers = [worker for worker in self._machines.get(node.name, ()) if worker.gpus]
-        use_gpus = bool(node.gpus) and all(map(_gpus_are_free, workers))
+        """Run the checks on one worker, with its GPUs only if no job holds any on its machine."""
+        # The workers of one machine may see each other's GPUs.
+        gpu_workers = [worker for worker in self._machines.get(node.name, ()) if worker.gpus]
+        use_gpus = bool(node.gpus) and all(map(_are_gpus_free, gpu_workers))
         try:
-            (results,) = _get([actor.check.remote(level, use_gpus)], checks_timeout_s(self._config))
+            call = actor.check.remote(level, use_gpus)
+            (results,) = _await_answers([call], checks_timeout_s(self._config))
         except Unavailable as error:
             return (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
-        return tuple(
-            map(_excuse_gpu_failure, results)
-            if use_gpus and not all(map(_gpus_are_free, workers))
-            else results
-        )
+        was_disturbed_by_job = use_gpus and not all(map(_are_gpus_free, gpu_workers))
+        if was_disturbed_by_job:
+            return tuple(map(_excuse_gpu_failure, results))
+        return tuple(results)
 
     def check_pair(self, pair: pairing.NodePair, use_gpus: bool) -> CheckResult:
+        """Check the network with an all-reduce between the newest workers of two machines."""
         try:
-            both = [self._running(name)[-1] for name in pair]
-            offers = _get(
+            monitors = [self._await_monitors(name)[-1] for name in pair]
+            offers = _await_answers(
                 [
-                    actor.offer_all_reduce.remote(node.address, use_gpus and _gpus_are_free(node))
-                    for node, actor in both
+                    actor.offer_all_reduce.remote(node.address, use_gpus and _are_gpus_free(node))
+                    for node, actor in monitors
                 ],
                 RESPONSE_S,
             )
@@ -220,10 +229,10 @@ class RayMonitors:
             rendezvous = negotiate_rendezvous(*offers)
             ranks = [
                 actor.all_reduce.remote(rendezvous, rank, node.address)
-                for rank, (node, actor) in enumerate(both)
+                for rank, (node, actor) in enumerate(monitors)
             ]
             return combine_rank_results(
-                _get(ranks, self._config.check_timeout_seconds + RESPONSE_S)
+                _await_answers(ranks, self._config.check_timeout_seconds + RESPONSE_S)
             )
         except Unavailable as error:
             return CheckResult(pairing.NAME, CheckStatus.UNKNOWN, str(error))
@@ -244,10 +253,10 @@ class RayMonitors:
 
     @property
     def _config(self) -> HealthConfig:
-        assert self._wanted is not None
-        return self._wanted.config
+        assert self._settings is not None
+        return self._settings.config
 
-    def _running(self, name: str) -> list[tuple[MonitoredNode, Any]]:
+    def _await_monitors(self, name: str) -> list[tuple[MonitoredNode, ActorHandle]]:
         """Return a machine's workers and their actors, once all have answered a poll.
 
         Skips the start delay. Raises Unavailable.
@@ -261,7 +270,8 @@ class RayMonitors:
                     "or is the head of a local cluster"
                 )
             with self._lock:
-                if workers and all(node.number >= 0 for node in workers):
+                have_all_answered = all(node.number >= 0 for node in workers)
+                if workers and have_all_answered:
                     return [(node, node.actor) for node in workers]
                 for node in workers:
                     if not node.failures:
@@ -275,143 +285,165 @@ class RayMonitors:
 
     def _run(self) -> None:
         while True:
-            wanted = self._wanted
-            time.sleep(TICK_S if wanted is None else min(TICK_S, wanted.config.poll_seconds))
+            settings = self._settings
+            time.sleep(TICK_S if settings is None else min(TICK_S, settings.config.poll_seconds))
             try:
-                if self._wanted is not None:
-                    self._tick(self._wanted, time.monotonic())
+                if self._settings is not None:
+                    self._tick(self._settings, time.monotonic())
             except Exception:
                 _log.exception("polling the node monitors failed; retrying")
                 time.sleep(RETRY_S)
 
-    def _tick(self, wanted: MonitorSettings, now: float) -> None:
-        listed_at, listed = self._listing()
+    def _tick(self, settings: MonitorSettings, now: float) -> None:
+        """Follow Ray's list of nodes, start or replace monitors, and poll those that are due."""
+        listed_at, ray_nodes = self._listing()
         if not self.are_wanted():
-            self._keep({})
+            self._replace_nodes({})
         elif listed_at > self._listed_at:
-            self._keep(self._living(listed, now + wanted.config.start_delay_seconds))
+            start_at = now + settings.config.start_delay_seconds
+            self._replace_nodes(self._list_monitored_nodes(ray_nodes, start_at))
             self._listed_at = listed_at
+        self._start_due_monitors(settings, now)
         nodes = self._nodes.values()
-        idle = [node for node in nodes if node.actor is None]
-        due = [
-            node
-            for node in idle
-            if now >= node.start_at or (node.name in wanted.recordings and not node.failures)
-        ]
-        for node in due[: 1 if self._here else STARTS_PER_TICK]:
-            self._start(node, wanted)
-        common_s = common_offset(
+        common_offset_s = common_offset(
             [node.clock_offset_s for node in nodes if node.clock_offset_s is not None]
         )
         for node in nodes:
-            self._mark_if_silent(node, wanted, now)
+            self._mark_if_silent(node, settings, now)
             actor = node.actor
             asked_at = node.asked_at
-            if node.error is not None or (asked_at is not None and now - asked_at > SILENT_S):
+            is_poll_overdue = asked_at is not None and now - asked_at > SILENT_S
+            if node.error is not None or is_poll_overdue:
                 _log.warning(
                     "replacing the monitor of node %s: %s",
                     node.name,
                     node.error or "it does not answer",
                 )
-                self._end(node)
+                self._end_monitor(node)
             elif actor is not None and asked_at is None and now >= node.next_poll_at:
-                self._poll(node, actor, wanted, common_s)
+                self._poll(node, actor, settings, common_offset_s)
 
-    def _living(
-        self, nodes: Sequence[Mapping[str, Any]], start_at: float
+    def _start_due_monitors(self, settings: MonitorSettings, now: float) -> None:
+        """Start a few of the missing monitors. Nodes with recorded devices skip the first delay."""
+        unmonitored = [node for node in self._nodes.values() if node.actor is None]
+        due = [
+            node
+            for node in unmonitored
+            if now >= node.start_at or (node.name in settings.recordings and not node.failures)
+        ]
+        max_starts = 1 if self._here else STARTS_PER_TICK
+        for node in due[:max_starts]:
+            self._start_monitor(node, settings)
+
+    def _list_monitored_nodes(
+        self, ray_nodes: Sequence[Mapping[str, Any]], start_at: float
     ) -> dict[str, MonitoredNode]:
-        listed = {raw["NodeID"]: raw for raw in nodes if raw["Alive"]}
-        living = {node_id: node for node_id, node in self._nodes.items() if node_id in listed}
-        for node_id in sorted(listed.keys() - living.keys()):
-            raw = listed[node_id]
+        """Return by id the living nodes that need a monitor. New ones get it at ``start_at``."""
+        alive = {raw["NodeID"]: raw for raw in ray_nodes if raw["Alive"]}
+        monitored = {node_id: node for node_id, node in self._nodes.items() if node_id in alive}
+        for node_id in sorted(alive.keys() - monitored.keys()):
+            raw = alive[node_id]
             name = name_of_raylet(raw)
-            resources = raw["Resources"]
-            if "CPU" in resources or (name == HEAD and not self._here):
-                living[node_id] = MonitoredNode(
+            runs_jobs = "CPU" in raw["Resources"]
+            if runs_jobs or (name == HEAD and not self._here):
+                monitored[node_id] = MonitoredNode(
                     name,
                     node_id,
-                    raw["NodeManagerAddress"],
-                    resources.get("GPU", 0),
-                    start_at,
-                    "CPU" in resources,
+                    address=raw["NodeManagerAddress"],
+                    gpus=raw["Resources"].get("GPU", 0),
+                    start_at=start_at,
+                    runs_jobs=runs_jobs,
                 )
                 self._activity.set()
-        return living
+        return monitored
 
-    def _keep(self, nodes: dict[str, MonitoredNode]) -> None:
+    def _replace_nodes(self, nodes: dict[str, MonitoredNode]) -> None:
+        """Watch these nodes from now on, and end the monitors of all others.
+
+        A worker that leaves passes its latched faults on to the other workers of its machine.
+        """
         machines: dict[str, list[MonitoredNode]] = {}
         for node in nodes.values():
             machines.setdefault(node.name, []).append(node)
         for gone in (node for node_id, node in self._nodes.items() if node_id not in nodes):
-            self._end(gone)
-            if gone.report is not None and any(one.latched for one in gone.report.conditions):
+            self._end_monitor(gone)
+            if gone.report is not None and any(
+                condition.latched for condition in gone.report.conditions
+            ):
                 for heir in machines.get(gone.name, ()):
-                    self._end(heir)  # its next monitor starts from this report
+                    self._end_monitor(heir)  # its next monitor starts from this report
                     heir.report = pass_on_faults(
                         gone.report, heir.report or gone.report, self._config.rules
                     )
         self._nodes = nodes
         self._machines = machines
 
-    def _start(self, node: MonitoredNode, wanted: MonitorSettings) -> None:
+    def _start_monitor(self, node: MonitoredNode, settings: MonitorSettings) -> None:
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-        there = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
+        on_node = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
         # A head must not end the launchers that its local nodes share.
         warm = self._warm if node.runs_jobs else None
-        memory = _memory(node, wanted)
+        memory = _get_monitor_memory(node, settings)
+        # The memory is saved per machine, so its inventory may be that of an unequal sibling.
         if node.report is None and any(
             sibling.gpus != node.gpus for sibling in self._machines[node.name]
         ):
             memory = machine_reports.forget_inventory(memory)
         node.actor = (
             _actor_class()
-            .options(scheduling_strategy=there)
-            .remote(wanted.config, wanted.storage, memory, warm)
+            .options(scheduling_strategy=on_node)
+            .remote(settings.config, settings.storage, memory, warm)
         )
         self._activity.set()
 
     def _poll(
-        self, node: MonitoredNode, actor: Any, wanted: MonitorSettings, common_s: float
+        self,
+        node: MonitoredNode,
+        actor: ActorHandle,
+        settings: MonitorSettings,
+        common_offset_s: float,
     ) -> None:
+        """Ask a monitor for its report, without waiting for the answer."""
         now = time.monotonic()
         sent_at = time.time()
-        node.asked_at, node.next_poll_at, node.silent_since = (
-            now,
-            now + wanted.config.poll_seconds,
-            node.silent_since or now,
-        )
-        offset_s = (
-            None
-            if node.clock_offset_s is None
-            else min(node.clock_offset_s, node.clock_offset_s - common_s, key=abs)
-        )
-        call = actor.poll.remote(sent_at, offset_s, wanted.recordings.get(node.name))
-        call.future().add_done_callback(partial(self._polled, node, actor, sent_at))
+        node.asked_at = now
+        node.next_poll_at = now + settings.config.poll_seconds
+        node.silent_since = node.silent_since or now
+        offset_s = node.clock_offset_s
+        if offset_s is not None:
+            # A clock is right if it agrees with the server's, or with those of most machines.
+            offset_s = min(offset_s, offset_s - common_offset_s, key=abs)
+        call = actor.poll.remote(sent_at, offset_s, settings.recordings.get(node.name))
+        call.future().add_done_callback(partial(self._handle_poll_result, node, actor, sent_at))
 
-    def _polled(
-        self, node: MonitoredNode, actor: Any, sent_at: float, call: Future[Answer]
+    def _handle_poll_result(
+        self, node: MonitoredNode, actor: ActorHandle, sent_at: float, call: Future[Answer]
     ) -> None:
-        """Runs in a thread of Ray, so it must not call Ray."""
+        """Store the answer or the error of a poll, unless its monitor was replaced meanwhile.
+
+        This runs in a thread of Ray, so it must not call Ray.
+        """
         if node.actor is not actor:
             return
         error = call.exception()
         if error is not None:
             node.error = str(error)
             return
-        self._accept(node, actor, call.result())
+        self._accept_answer(node, actor, call.result())
         node.clock_offset_s = min_clock_offset(sent_at, call.result().node_time, time.time())
         node.failures = 0
         node.silent_since = None
         node.asked_at = None
 
-    def _accept(self, node: MonitoredNode, actor: Any, new: Answer) -> None:
+    def _accept_answer(self, node: MonitoredNode, actor: ActorHandle, answer: Answer) -> None:
         with self._lock:
             # An earlier poll must not undo a clear.
-            if node.actor is actor and new.number > node.number:
-                node.number, node.report = new.number, new.report
+            if node.actor is actor and answer.number > node.number:
+                node.number = answer.number
+                node.report = answer.report
 
-    def _end(self, node: MonitoredNode) -> None:
+    def _end_monitor(self, node: MonitoredNode) -> None:
         """End a monitor. If its node is still watched, the next one starts after a delay."""
         import ray
 
@@ -420,33 +452,37 @@ class RayMonitors:
             node.start_at = (
                 time.monotonic() + RESTART_DELAYS_S[min(node.failures, len(RESTART_DELAYS_S) - 1)]
             )
-            node.actor, node.number, node.failures = None, -1, node.failures + 1
+            node.actor = None
+            node.number = -1
+            node.failures += 1
             node.asked_at = None
             node.next_poll_at = 0.0
             node.error = None
         if actor is not None:
             ray.kill(actor)
 
-    def _mark_if_silent(self, node: MonitoredNode, wanted: MonitorSettings, now: float) -> None:
+    def _mark_if_silent(self, node: MonitoredNode, settings: MonitorSettings, now: float) -> None:
+        """Give a node whose monitor has long been silent a report that warns about that."""
         with self._lock:
             since = node.silent_since
-            if (
-                since is None
-                or now - since < SILENT_S
-                or (node.report and any(one.type == SILENT for one in node.report.conditions))
-            ):
+            if since is None or now - since < SILENT_S:
                 return
-            memory, began = _memory(node, wanted), time.time() - (now - since)
+            if node.report and any(
+                condition.type == SILENT for condition in node.report.conditions
+            ):
+                return  # it has the warning already
+            memory = _get_monitor_memory(node, settings)
+            began = time.time() - (now - since)  # as a Unix time
             remedy = (
                 "KeepStep keeps restarting it. "
                 "If this lasts, look at the node's load and at the driver's log in the state "
                 "folder."
             )
-            silent = make_warning(
+            warning = make_warning(
                 SILENT, "The monitor does not answer, so new faults go unnoticed", began, remedy
             )
             node.report = HealthReport(
-                (*list_all_conditions(load_monitor_state(memory), wanted.config.rules), silent),
+                (*list_all_conditions(load_monitor_state(memory), settings.config.rules), warning),
                 memory,
                 began,
                 settled=False,
@@ -460,19 +496,22 @@ def _actor_class() -> Any:
     return ray.remote(num_cpus=0, max_concurrency=16)(NodeMonitor)  # polls go on during checks
 
 
-def _memory(node: MonitoredNode, wanted: MonitorSettings) -> str:
-    return wanted.memories.get(node.name, "") if node.report is None else node.report.memory
+def _get_monitor_memory(node: MonitoredNode, settings: MonitorSettings) -> str:
+    """Return the state from which a node's next monitor starts: its last, else the saved one."""
+    return settings.memories.get(node.name, "") if node.report is None else node.report.memory
 
 
-def _gpus_are_free(node: MonitoredNode) -> bool:
-    """Ask Ray, because a job's GPUs look idle while its ranks restart."""
+def _are_gpus_free(node: MonitoredNode) -> bool:
+    """Return whether a node has GPUs, and no job holds any of them.
+
+    We ask Ray, because a job's GPUs look idle while its ranks restart.
+    """
     from ray._private.state import available_resources_per_node
 
-    return bool(
-        node.gpus
-        and call_with_timeout(available_resources_per_node).get(node.node_id, {}).get("GPU")
-        == node.gpus
-    )
+    if not node.gpus:
+        return False
+    free_resources = call_with_timeout(available_resources_per_node).get(node.node_id, {})
+    return bool(free_resources.get("GPU") == node.gpus)
 
 
 def _excuse_gpu_failure(result: CheckResult) -> CheckResult:
@@ -485,7 +524,7 @@ def _excuse_gpu_failure(result: CheckResult) -> CheckResult:
     return result
 
 
-def _get(calls: list[Any], limit_s: float) -> list[Any]:
+def _await_answers(calls: list[Any], limit_s: float) -> list[Any]:
     import ray
 
     try:

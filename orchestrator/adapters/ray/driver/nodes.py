@@ -25,9 +25,7 @@ from workers.system.node_tasks import start_on_node
 from workers.system.shutdown_notices import connected_notices
 
 FIRST_WAIT_S = 2.0  # so that the first pass does not start jobs that would fail
-AGAIN_S = 30.0  # an operator may replace the code without restarting Ray
-
-
+ASK_AGAIN_S = 30.0  # an operator may replace the code without restarting Ray
 SHOW_LOST_S = 600.0
 _GIB = 1024**3
 _RAY_NAMES = {CPUS: "CPU", GPUS: "GPU", MEMORY: "memory"}
@@ -53,72 +51,83 @@ class RayNodes:
         Raises Unavailable.
         """
         asked_at = time.monotonic()
-        seen, free = call_with_timeout(lambda: (ray.nodes(), available_resources_per_node()))
-        self.listing = asked_at, seen
-        stopping = call_with_timeout(
-            lambda: connected_notices().read(raw["NodeID"] for raw in seen)
+        raw_nodes, free = call_with_timeout(lambda: (ray.nodes(), available_resources_per_node()))
+        self.listing = asked_at, raw_nodes
+        # The nodes that have announced their shutdown, whether they still live or not.
+        announced_ids = call_with_timeout(
+            lambda: connected_notices().read(raw["NodeID"] for raw in raw_nodes)
         )
-        stopped: dict[str, list[str]] = {}
-        for raw in seen:
-            if not raw["Alive"] and raw["NodeID"] in stopping:
-                stopped.setdefault(name_of_raylet(raw), []).append(raw["NodeID"])
-        now = self._clock.now()
-        names = {name_of_raylet(raw) for raw in seen if raw["Alive"] and "CPU" in raw["Resources"]}
+        stopped_ids_by_name: dict[str, list[str]] = {}
+        for raw in raw_nodes:
+            if not raw["Alive"] and raw["NodeID"] in announced_ids:
+                stopped_ids_by_name.setdefault(name_of_raylet(raw), []).append(raw["NodeID"])
         nodes = []
-        for raw in seen:
-            if raw["Alive"]:
-                self._lost_at.pop(raw["NodeID"], None)
-            elif (
-                now - self._lost_at.setdefault(raw["NodeID"], now) > SHOW_LOST_S
-                or name_of_raylet(raw) in names
-            ):
-                continue  # lost for too long, or back under the same name
-            node = _node(raw, free.get(raw["NodeID"], {}))
-            if node.id in stopping or node.name in stopped:
+        for raw in self._drop_long_lost(raw_nodes):
+            node = _convert_node(raw, free.get(raw["NodeID"], {}))
+            if node.id in announced_ids or node.name in stopped_ids_by_name:
                 node = replace(
                     node,
-                    shuts_down=node.id in stopping,
-                    stopped_ids=tuple(stopped.get(node.name, ())),
+                    shuts_down=node.id in announced_ids,
+                    stopped_ids=tuple(stopped_ids_by_name.get(node.name, ())),
                 )
-            is_old = (
-                node.head and raw["Alive"] and not self._here and self._head_version.is_old(node.id)
-            )
-            nodes.append(replace(node, outdated=True) if is_old else node)
+            if node.head and raw["Alive"] and not self._here and self._head_version.is_old(node.id):
+                node = replace(node, outdated=True)
+            nodes.append(node)
         return tuple(sorted(nodes, key=lambda node: (not node.head, node.name, node.id)))
+
+    def _drop_long_lost(self, raw_nodes: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Leave out the nodes that have been lost for too long, or are back under the same name."""
+        now = self._clock.now()
+        living_names = {
+            name_of_raylet(raw) for raw in raw_nodes if raw["Alive"] and "CPU" in raw["Resources"]
+        }
+        shown = []
+        for raw in raw_nodes:
+            if raw["Alive"]:
+                self._lost_at.pop(raw["NodeID"], None)
+            else:
+                lost_at = self._lost_at.setdefault(raw["NodeID"], now)
+                if now - lost_at > SHOW_LOST_S or name_of_raylet(raw) in living_names:
+                    continue
+            shown.append(raw)
+        return shown
 
     def ask_for(self, demand: ClusterDemand) -> None:
         """Pass the demand to Ray's autoscaler. Raises Unavailable."""
         from ray.autoscaler.sdk import request_resources
 
-        needs = [need for need, count in demand for _ in range(count)]
+        needs_per_node = [need for need, count in demand for _ in range(count)]
         bundles = [
             {
                 _RAY_NAMES[name]: amount * (_GIB if name == MEMORY else 1)
-                for name, amount in n.amounts
+                for name, amount in node_need.amounts
                 if amount
             }
-            for n in needs
+            for node_need in needs_per_node
         ]
         call_with_timeout(
             lambda: request_resources(
-                bundles=bundles, bundle_label_selectors=[_selector(need) for need in needs] or None
+                bundles=bundles,
+                bundle_label_selectors=[_build_label_selector(need) for need in needs_per_node]
+                or None,
             ),
             10.0,
         )
 
 
 @lru_cache(maxsize=1000)
-def _selector(need: NodeRequirements) -> dict[str, str]:
+def _build_label_selector(need: NodeRequirements) -> dict[str, str]:
     """Return the labels that a new node needs, as far as Ray's syntax can say them.
 
     Ray matches a GPU type by its exact name.
     """
-    wanted = {RAY_GPU_TYPE: frozenset(need.selector.gpu_types)} | {
-        RAY_GPU_TYPE if name == GPU_TYPE else name: values for name, values in need.selector.labels
-    }
+    allowed_values = {RAY_GPU_TYPE: frozenset(need.selector.gpu_types)}
+    for name, values in need.selector.labels:
+        ray_name = RAY_GPU_TYPE if name == GPU_TYPE else name
+        allowed_values[ray_name] = values
     terms = {
         name: f"in({','.join(sorted(values))})"
-        for name, values in wanted.items()
+        for name, values in allowed_values.items()
         if values and all(values)
     }
     return {
@@ -126,7 +135,8 @@ def _selector(need: NodeRequirements) -> dict[str, str]:
     }
 
 
-def _node(raw: dict[str, Any], free: dict[str, float]) -> Node:
+def _convert_node(raw: dict[str, Any], free: dict[str, float]) -> Node:
+    """Return our Node for an entry of ``ray.nodes()``. ``free``: its available resources."""
     total = raw["Resources"]
     return Node(
         id=raw["NodeID"],
@@ -149,7 +159,8 @@ class HeadVersion:
     """Finds out whether the head, where coordinators run, has an older KeepStep than we do.
 
     Needs ``session.connect``. Until the head answers, it counts as new: an old one would still
-    refuse a job, and say why."""
+    refuse a job, and say why.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -158,23 +169,26 @@ class HeadVersion:
         self._asked_at: float | None = None
 
     def is_old(self, head_id: str) -> bool:
+        """Return whether the head has reported an older schema. Only the first call waits."""
         with self._lock:
             wait_s = FIRST_WAIT_S if self._asked_at is None else 0.0
-            if (
-                self._call is None
-                and (self._schema or 0) < SCHEMA
-                and (wait_s or time.monotonic() - (self._asked_at or 0.0) > AGAIN_S)
-            ):
-                self._call = _ask(head_id)
+            is_known_current = self._schema is not None and self._schema >= SCHEMA
+            may_ask = self._asked_at is None or time.monotonic() - self._asked_at > ASK_AGAIN_S
+            if self._call is None and not is_known_current and may_ask:
+                self._call = _request_schema(head_id)
                 self._asked_at = time.monotonic()
-            if self._call is not None and ray.wait([self._call], timeout=wait_s)[0]:
-                with contextlib.suppress(ray.exceptions.RayError):
-                    self._schema = ray.get(self._call)
-                self._call = None
+            if self._call is not None:
+                finished, _ = ray.wait([self._call], timeout=wait_s)
+                if finished:
+                    with contextlib.suppress(ray.exceptions.RayError):
+                        self._schema = ray.get(self._call)
+                    self._call = None
             return self._schema is not None and self._schema < SCHEMA
 
 
-def _ask(node_id: str) -> Any:
+def _request_schema(node_id: str) -> Any:
+    """Start a Ray task that returns the version of a node's messages."""
+
     def schema() -> int:  # nested, so that Ray sends its code: an old node cannot import it
         from workers.contract import messages
 

@@ -33,41 +33,43 @@ class OrphanFinder:
     def __init__(self, owner: str, here: bool) -> None:
         self._owner = owner
         self._here = here
-        self._found: set[str] = set()
-        self._due: dict[str, float] = {}  # cleanup site: monotonic time of its next search
+        self._orphaned_groups: set[str] = set()
+        self._next_search_at: dict[str, float] = {}  # by cleanup site; monotonic
         self._searches: list[Future[set[str]]] = []
-        self._next_check = 0.0
+        self._next_node_check_at = 0.0
 
     def groups(self, spared: Collection[str]) -> set[str]:
         """Return the groups (``<job>.<attempt>``) with known orphans.
 
         Starts searches that are due, without waiting for them.
 
-        ``spared``: those of warm-ups, which no database knows.
+        ``spared``: groups to leave out. Warm-ups look like orphans, because no database knows them.
         """
         for search in [search for search in self._searches if search.done()]:
             self._searches.remove(search)
             if search.exception() is None:  # else the node has left
-                self._found.update(search.result())
-        if time.monotonic() >= self._next_check:
-            self._next_check = time.monotonic() + NODE_CHECK_INTERVAL_S
+                self._orphaned_groups.update(search.result())
+        if time.monotonic() >= self._next_node_check_at:
+            self._next_node_check_at = time.monotonic() + NODE_CHECK_INTERVAL_S
             self._start_searches()
-        self._found.difference_update(spared)
-        return set(self._found)
+        self._orphaned_groups.difference_update(spared)
+        return set(self._orphaned_groups)
 
     def removed(self, key: str) -> None:
-        self._found.discard(key)
+        self._orphaned_groups.discard(key)
 
     def _start_searches(self) -> None:
         now = time.monotonic()
         nodes = list_cleanup_sites()
-        self._due = {site: self._due.get(site, now + FIRST_SEARCH_S) for site in nodes}
+        self._next_search_at = {
+            site: self._next_search_at.get(site, now + FIRST_SEARCH_S) for site in nodes
+        }
         for site, node in nodes.items():
-            if self._due[site] <= now:
-                self._due[site] = now + SEARCH_INTERVAL_S
-                self._searches.append(self._search(node))
+            if self._next_search_at[site] <= now:
+                self._next_search_at[site] = now + SEARCH_INTERVAL_S
+                self._searches.append(self._start_search(node))
 
-    def _search(self, node: str) -> Future[set[str]]:
+    def _start_search(self, node: str) -> Future[set[str]]:
         if self._here:
             return start_thread(leftover_groups, self._owner)
         return start_on_node(node, leftover_groups, self._owner).future()  # type: ignore[no-any-return]

@@ -34,7 +34,8 @@ from workers.system.clock import SteadyClock
 
 _log = logging.getLogger(__name__)
 THREADS = 64
-_PLAIN = ("builtins", errors.__name__)  # modules of errors that the server can unpickle without Ray
+# The modules of errors that the server can unpickle without Ray.
+_PLAIN_ERROR_MODULES = ("builtins", errors.__name__)
 
 
 class _ResponseSender:
@@ -50,13 +51,14 @@ class _ResponseSender:
 
     def wake(self) -> None:
         """Report that a group has news."""
-        self.send(0, True, None)
+        self.send(0, succeeded=True, value=None)
 
 
 def main() -> None:
-    """Serve the socket with descriptor ``argv[1]``.
+    """Connect to Ray, and serve the server's requests on the socket with descriptor ``argv[1]``.
 
-    It delivers a ClusterAddress, then (number, DriverRequest).
+    The socket delivers a ClusterAddress, then (number, DriverRequest). The response with the
+    number 0 says whether the connection worked.
     """
     logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s")
     server = Connection(int(sys.argv[1]))
@@ -66,30 +68,14 @@ def main() -> None:
         try:
             session.connect(cluster.address, cluster.variables, cluster.namespace)
         except Exception as error:
-            responses.send(0, False, str(error))
+            responses.send(0, succeeded=False, value=str(error))
             os._exit(1)
-        # These import Ray, which needs the settings that ``connect`` has made.
-        from orchestrator.adapters.ray.driver.groups import RayGroups
-        from orchestrator.adapters.ray.driver.nodes import RayNodes
-        from orchestrator.adapters.ray.driver.warm_ups import RayWarmUps
-
-        activity, job_ends = threading.Event(), threading.Event()  # see IdleWorkers
-        groups = RayGroups(
-            partial(_report_news, responses, activity),
-            cluster.namespace,
-            here=bool(cluster.here),
-            warm=cluster.warm,
-        )
-        nodes = RayNodes(SteadyClock(), here=bool(cluster.here))
-        monitors = RayMonitors(
-            lambda: nodes.listing, activity, here=bool(cluster.here), warm=cluster.warm
-        )
-        if cluster.warm.frameworks:
-            IdleWorkers(monitors.are_wanted, activity, job_ends)
-        warm_ups = RayWarmUps(cluster.namespace, cluster.warm.frameworks)
-        adapters = RayAdapters(groups, warm_ups, nodes, monitors, partial(_nodes, nodes))
+        # IdleWorkers waits for these two.
+        activity = threading.Event()
+        job_ends = threading.Event()
+        adapters = _start_adapters(cluster, responses, activity, job_ends)
         gc.freeze()  # or each full collection would scan all modules again
-        responses.send(0, True, None)
+        responses.send(0, succeeded=True, value=None)
         with ThreadPoolExecutor(THREADS, "call") as pool:
             while True:
                 number, request = server.recv()
@@ -97,9 +83,32 @@ def main() -> None:
                 if isinstance(request, RemoveGroupRequest):
                     job_ends.set()
                 if not request.is_frequent and not isinstance(request, AutoscaleRequest):
-                    activity.set()
+                    activity.set()  # the request may take an idle worker
     except (EOFError, OSError):
         os._exit(0)  # a normal exit would wait for the cluster, which may be gone
+
+
+def _start_adapters(
+    cluster: ClusterAddress,
+    responses: _ResponseSender,
+    activity: threading.Event,
+    job_ends: threading.Event,
+) -> RayAdapters:
+    """Create the parts that carry out requests, with their threads. Needs ``session.connect``."""
+    # These import Ray, which needs the settings that ``connect`` has made.
+    from orchestrator.adapters.ray.driver.groups import RayGroups
+    from orchestrator.adapters.ray.driver.nodes import RayNodes
+    from orchestrator.adapters.ray.driver.warm_ups import RayWarmUps
+
+    is_local = bool(cluster.here)
+    report_news = partial(_report_news, responses, activity)
+    groups = RayGroups(report_news, cluster.namespace, here=is_local, warm=cluster.warm)
+    nodes = RayNodes(SteadyClock(), here=is_local)
+    monitors = RayMonitors(lambda: nodes.listing, activity, here=is_local, warm=cluster.warm)
+    if cluster.warm.frameworks:
+        IdleWorkers(monitors.are_wanted, activity, job_ends)
+    warm_ups = RayWarmUps(cluster.namespace, cluster.warm.frameworks)
+    return RayAdapters(groups, warm_ups, nodes, monitors, partial(_list_nodes_or_exit, nodes))
 
 
 def _report_news(responses: _ResponseSender, activity: threading.Event) -> None:
@@ -107,7 +116,7 @@ def _report_news(responses: _ResponseSender, activity: threading.Event) -> None:
     activity.set()  # a coordinator may replace an agent
 
 
-def _nodes(nodes: NodeBackend) -> tuple[Node, ...]:
+def _list_nodes_or_exit(nodes: NodeBackend) -> tuple[Node, ...]:
     """Return the nodes.
 
     Ends this process if the node through which it connected has left: Ray would silently ignore its
@@ -115,22 +124,24 @@ def _nodes(nodes: NodeBackend) -> tuple[Node, ...]:
     """
     import ray
 
-    seen = nodes.nodes()
-    own_node = ray.get_runtime_context().get_node_id()
-    if all(node.id != own_node or node.state is NodeState.UNREACHABLE for node in seen):
+    listed = nodes.nodes()
+    own_node_id = ray.get_runtime_context().get_node_id()
+    if all(node.id != own_node_id or node.state is NodeState.UNREACHABLE for node in listed):
         _log.warning(
             "this machine's node left the Ray cluster; "
             "this driver exits, and the server starts a new one"
         )
         os._exit(1)
-    return seen
+    return listed
 
 
 def _respond(
     responses: _ResponseSender, number: int, request: DriverRequest[Any], adapters: RayAdapters
 ) -> None:
+    """Carry out a request, and send its result or its error to the server."""
     try:
-        succeeded, value = True, request.run(adapters)
+        value = request.run(adapters)
+        succeeded = True
     except Exception as error:
         succeeded = False
         value = error
@@ -141,7 +152,7 @@ def _respond(
                 error,
             )
             os._exit(1)
-        if type(error).__module__ not in _PLAIN:
+        if type(error).__module__ not in _PLAIN_ERROR_MODULES:
             _log.exception("a call failed")
             value = RuntimeError(f"{type(error).__name__}: {error}")
     try:

@@ -38,33 +38,40 @@ class RayWarmUps:
 
     def __init__(self, owner: str, warm: tuple[str, ...]) -> None:
         self._owner = owner
-        self._warm = warm
-        self._over: dict[str, threading.Event] = {}  # by node id
+        self._warm_frameworks = warm
+        self._end_events: dict[str, threading.Event] = {}  # by node id
         self._ended_at: dict[str, float] = {}  # by the name of the group; monotonic
 
     def warm_up(self, spec: GroupSpec, secrets: Secrets) -> str | None:
+        """Get the only node of ``spec`` ready for its job. Return why that failed, or None."""
         if spec.unix_user and not spec.unix_user.optional:
             check_certificates_for_unix_user()
-        # Under the job's id, its leftovers would hold up the job's next attempt.
+        # It gets an id of its own. Under the job's, its leftovers would hold up the next attempt.
         own_id = f"job-warm{b32encode(token_bytes(5)).decode().lower()}"
-        spec = replace(spec, job_id=own_id, warm=base_framework(spec.framework) in self._warm)
+        spec = replace(
+            spec, job_id=own_id, warm=base_framework(spec.framework) in self._warm_frameworks
+        )
         node_id = spec.nodes[0].node_id
-        over = self._over[node_id] = threading.Event()
-        self._ended_at[spec.key] = math.inf
+        end_event = threading.Event()
+        self._end_events[node_id] = end_event
+        self._ended_at[spec.key] = math.inf  # it has not ended yet
         try:
-            add_worker(node_id, over)
-            return UNFINISHED if over.is_set() else self._run_actor(spec, secrets, over)
+            add_worker(node_id, end_event)
+            return UNFINISHED if end_event.is_set() else self._run_actor(spec, secrets, end_event)
         finally:
             self._ended_at[spec.key] = time.monotonic()
-            self._over.pop(node_id, None)
+            self._end_events.pop(node_id, None)
 
-    def _run_actor(self, spec: GroupSpec, secrets: Secrets, over: threading.Event) -> str | None:
-        there = NodeAffinitySchedulingStrategy(spec.nodes[0].node_id, soft=False)
-        actor = make_remote(NodeWarmUp).options(num_cpus=0, scheduling_strategy=there).remote()
+    def _run_actor(
+        self, spec: GroupSpec, secrets: Secrets, end_event: threading.Event
+    ) -> str | None:
+        """Run a warm-up until it ends or ``end_event`` is set. Return why it failed, or None."""
+        on_node = NodeAffinitySchedulingStrategy(spec.nodes[0].node_id, soft=False)
+        actor = make_remote(NodeWarmUp).options(num_cpus=0, scheduling_strategy=on_node).remote()
         try:
             call: Future[str | None] = actor.run.remote(spec, secrets, self._owner).future()
-            call.add_done_callback(lambda _: over.set())
-            over.wait(min(spec.ready_s, LONGEST_S))
+            call.add_done_callback(lambda _: end_event.set())
+            end_event.wait(min(spec.ready_s, LONGEST_S))
             return call.result() if call.done() else UNFINISHED
         except ray.exceptions.RayError as error:
             return f"the warm-up or its node has died ({type(error).__name__})"
@@ -72,9 +79,9 @@ class RayWarmUps:
             ray.kill(actor)
 
     def end_warm_up(self, node_id: str) -> None:
-        over = self._over.get(node_id)
-        if over is not None:
-            over.set()
+        end_event = self._end_events.get(node_id)
+        if end_event is not None:
+            end_event.set()
 
     def list_groups(self) -> set[str]:
         """Return the names of running and recent warm-ups.

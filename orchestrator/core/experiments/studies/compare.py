@@ -1,7 +1,6 @@
-"""The study ``compare``: one task in several frameworks or settings, and what its full run would
-cost in each.
+"""The study ``compare``: what one task would cost in each of several frameworks or settings.
 
-PURE.
+PURE. Each compared job is known by a letter, its ``key``. Its trials are named a1, a2 and a_kill.
 
     total cost = hours of the nodes x their price + hours of people x their wage + cost of failures
 
@@ -58,7 +57,7 @@ from orchestrator.core.spec.experiments import Study
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.spec.value_types import STORED
 
-NOISE = 0.05  # smaller differences never count
+NOISE_SHARE = 0.05  # smaller differences never count
 LETTERS = "abcdefgh"
 KILL_AFTER = 10
 KILL_STEPS = 20
@@ -80,14 +79,16 @@ class CostRanking:
 
     @property
     def leaders(self) -> list[str]:
-        """The cheapest job, and those within its noise: their ranges overlap, or they differ by
-        NOISE at most.
+        """The letters of the cheapest job, and of those that are within its noise.
+
+        A job is within the noise if their ranges overlap, or if it costs at most ``NOISE_SHARE``
+        more.
         """
         best = min(self.totals.values())
         return [
             key
             for key, total in self.totals.items()
-            if total.low <= best.high or total.value <= (1 + NOISE) * best.value
+            if total.low <= best.high or total.value <= (1 + NOISE_SHARE) * best.value
         ]
 
 
@@ -121,14 +122,14 @@ def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     specs = dict[str, JobSpec]()
     for repeat in range(study.repeats):
         seed = (study.seed + repeat) % 2**32
-        specs |= {
-            f"{key}{repeat + 1}": trial_spec(job, study, f"{key}{repeat + 1}", seed=seed)
-            for key, job in jobs.items()
-        }
-    return specs | {
-        f"{key}_kill": trial_spec(job, study, f"{key}_kill", steps=KILL_STEPS, pauses=[KILL_AFTER])
-        for key, job in jobs.items()
-    }
+        for key, job in jobs.items():
+            name = f"{key}{repeat + 1}"
+            specs[name] = trial_spec(job, study, name, seed=seed)
+    # One more trial of each job measures how it recovers from a kill.
+    for key, job in jobs.items():
+        name = f"{key}_kill"
+        specs[name] = trial_spec(job, study, name, steps=KILL_STEPS, pauses=[KILL_AFTER])
+    return specs
 
 
 def require_length(spec: JobSpec, study: Study) -> None:
@@ -149,6 +150,10 @@ def require_length(spec: JobSpec, study: Study) -> None:
 
 
 def conclude_study(trials: StudyContext) -> Findings:
+    """Rank the compared jobs by the cost of their full run, and return the report.
+
+    Raises TrialNeededError while a trial is missing, and UnusableTrialError if there is no answer.
+    """
     study = trials.study
     specs = build_compared_specs(trials.spec, study)
     length = equal_work.find_length(specs, study)
@@ -159,7 +164,7 @@ def conclude_study(trials: StudyContext) -> Findings:
         )
     jobs, failures = _run_trials(trials, specs, length)
     ranking = _choose_ranking(trials, jobs, length)
-    verdict, message = _judge(trials, jobs, ranking)
+    verdict, message = _write_verdict(trials, jobs, ranking)
     winner = jobs[ranking.leaders[0]].name if verdict == "winner" else None
     rows = [*ranking.rows.values()]
     measured, projected = build_tables(rows, study, trials.cluster.currency)
@@ -194,16 +199,16 @@ def _run_trials(
     jobs: dict[str, ComparedJob] = {}
     failures: dict[str, str] = {}
     for name in trials.planned:
-        key = name[0]
+        key = name[0]  # a trial's name begins with its job's letter
         if name.endswith("_kill") or key in failures:
             continue
-        job = jobs.get(key) or ComparedJob(labels[key], specs[key], (), ())
+        job = jobs.get(key) or ComparedJob(labels[key], specs[key], runs=(), distances=())
         try:
             jobs[key] = _add_trial(job, trials.run(name), trials.study)
         except UnusableTrialError as error:
             jobs.pop(key, None)
             failures[key] = str(error)
-        if len(specs) - len(failures) < 2:
+        if len(specs) - len(failures) < 2:  # nothing is left to compare
             raise UnusableTrialError(" ".join(failures.values()))
         if length and length.key in failures:
             raise UnusableTrialError(
@@ -215,6 +220,10 @@ def _run_trials(
 
 
 def _add_trial(job: ComparedJob, trial: TrialResult, study: Study) -> ComparedJob:
+    """Return the job with one more trial, and with that trial's distance to the target, if any.
+
+    Raises UnusableTrialError if the trial lacks the metric, or has not measured its speed.
+    """
     distances = [*job.distances]
     if study.until is not None:
         if not trial.curve:
@@ -226,17 +235,15 @@ def _add_trial(job: ComparedJob, trial: TrialResult, study: Study) -> ComparedJo
                 )
             )
         distances.append(equal_work.measure_distance(trial, study.metric, study.until))
-        # Release 0.2 did not mark these trials.
+        # Release 0.2 did not mark the trials that it stopped at their target.
         if distances[-1].has_reached and trial.job.state is JobState.CANCELLED:
             trial = replace(trial, job=replace(trial.job, stop_at=trial.curve[-1].step))
-    measure_timing(trial)
+    measure_timing(trial)  # only to check that it can
     return ComparedJob(job.name, job.spec, [*job.runs, trial], distances)
 
 
 def _require_equal_work(trials: StudyContext, jobs: Mapping[str, ComparedJob]) -> None:
-    """Raise UnusableTrialError if the steps of one job cannot be converted into those of
-    another.
-    """
+    """Raise UnusableTrialError if one job's steps cannot be converted into those of another."""
     study = trials.study
     with_target = _retry_command(trials, "until=VALUE")
     for job in jobs.values():
@@ -259,22 +266,27 @@ def _require_equal_work(trials: StudyContext, jobs: Mapping[str, ComparedJob]) -
 def _choose_ranking(
     trials: StudyContext, jobs: Mapping[str, ComparedJob], length: RunLength | None
 ) -> CostRanking:
-    """Prefer equal samples.
+    """Rank the jobs by the best available measure of equal work.
 
-    Early progress says little about a long run, so it counts only if it changes the answer.
+    Without a ``length``, each run ends at the target. Otherwise all jobs get equal samples, or
+    equal progress toward the target. Early progress says little about a long run, so it counts only
+    if it changes the answer, or if the samples are unknown.
     """
     study = trials.study
-    arrived = [key for key, job in jobs.items() if not job.missed_target]
-    if length is None or not arrived:
+    keys_at_target = [key for key, job in jobs.items() if not job.missed_target]
+    if length is None or not keys_at_target:
         return _rank_jobs(trials, jobs, equal_work.match_target(jobs, study))
     samples = equal_work.match_samples(jobs, length, study)
     by_samples = _rank_jobs(trials, jobs, samples) if samples else None
     if by_samples and study.until is None:
         return by_samples
-    if length.key not in arrived:
+    if length.key not in keys_at_target:
         if samples is None:
             raise UnusableTrialError(_describe_miss(trials, [jobs[length.key].name]))
-        length = RunLength(arrived[0], samples.steps[arrived[0]][0])
+        # The job that sets the length has missed the target. Take one that has reached it, with
+        # its steps for the same samples.
+        key = keys_at_target[0]
+        length = RunLength(key, samples.steps[key][0])
     by_progress = _rank_jobs(trials, jobs, equal_work.match_progress(jobs, length, study))
     if by_samples is None or set(by_samples.leaders) != set(by_progress.leaders):
         return by_progress
@@ -292,7 +304,7 @@ def _describe_other_totals(
         f"{jobs[key].name} costs {by_progress.format_total(total.value)}"
         for key, total in by_progress.totals.items()
         if not jobs[key].missed_target
-        and not math.isclose(total.value, by_samples.totals[key].value, rel_tol=NOISE)
+        and not math.isclose(total.value, by_samples.totals[key].value, rel_tol=NOISE_SHARE)
     ]
     if not totals:
         return ""
@@ -305,8 +317,12 @@ def _describe_other_totals(
 def _rank_jobs(
     trials: StudyContext, jobs: Mapping[str, ComparedJob], work: EqualWork
 ) -> CostRanking:
+    """Project each job's full run for ``work``, and rank the jobs by its total cost.
+
+    If a price is missing, rank them by their GPU or CPU hours instead.
+    """
     study = trials.study
-    people = {
+    labor_costs = {
         key: hours * (study.wage or 0.0) for key, hours in zip(LETTERS, study.hours, strict=False)
     }
     runs: dict[str, RunEstimate] = {}
@@ -314,7 +330,7 @@ def _rank_jobs(
     for key, job in jobs.items():
         killed = trials.run(f"{key}_kill")
         runs[key] = estimate_run(job.spec, job.runs, work.steps[key], trials.cluster, killed)
-        rows[key] = collect_figures(job, killed, runs[key], people.get(key))
+        rows[key] = collect_figures(job, killed, runs[key], labor_costs.get(key))
     if all(run.cost for run in runs.values()):
         costs = {key: row["total_cost"] for key, row in rows.items()}
         return CostRanking(
@@ -342,22 +358,23 @@ def _sort_totals(totals: Mapping[str, MedianRange]) -> dict[str, MedianRange]:
 
 
 def _count_devices(spec: JobSpec) -> float:
+    """Return the GPUs that a job holds, spares included, or its cores if it has no GPUs."""
     resources = spec.resources
     return (resources.nodes + resources.spare_nodes) * (
         resources.gpus_per_node or resources.cpus_per_node
     )
 
 
-def _judge(
+def _write_verdict(
     trials: StudyContext, jobs: Mapping[str, ComparedJob], ranking: CostRanking
 ) -> tuple[str, str]:
-    """Return the verdict and the message.
+    """Return the verdict, which is "winner", "tie" or "unknown", and the report's message.
 
     A job that missed the target loses only if its steps so far already cost more.
     """
-    missed = [job.name for job in jobs.values() if job.missed_target]
+    missed_names = [job.name for job in jobs.values() if job.missed_target]
     if any(jobs[key].missed_target for key in ranking.leaders):
-        return "unknown", _describe_miss(trials, missed)
+        return "unknown", _describe_miss(trials, missed_names)
     hardware = {
         (job.spec.resources.gpus_per_node > 0, run.gpu_types)
         for job in jobs.values()
@@ -374,24 +391,25 @@ def _judge(
     amounts = {key: ranking.format_total(total.value) for key, total in ranking.totals.items()}
     against = " and ".join(f"{amounts[key]} for {_label_job(jobs[key])}" for key in others)
     figures = f"its full run costs {amounts[best]}, against {against}."
-    close = " and ".join(jobs[key].name for key in ranking.leaders[1:])
-    if close:
+    tied_names = " and ".join(jobs[key].name for key in ranking.leaders[1:])
+    if tied_names:
         sentences = [
-            f"No clear winner. {_label_job(jobs[best])} is within the noise of {close}: {figures}"
+            f"No clear winner. {_label_job(jobs[best])} is within the noise of {tied_names}: "
+            f"{figures}"
         ]
     else:
         sentences = [f"Use {_label_job(jobs[best])}: {figures}"]
     sentences.append(f"Each job is priced for {ranking.work.text}.")
     if ranking.caveat:
         sentences.append(ranking.caveat)
-    if missed:
+    if missed_names:
         sentences.append(
-            f"{' and '.join(missed)} did not reach {describe_target(trials.study)} in every "
+            f"{' and '.join(missed_names)} did not reach {describe_target(trials.study)} in every "
             "trial, and may cost more."
         )
     if trials.study.repeats == 1:
         sentences.append("With one trial each, the noise is unknown.")
-    return "tie" if close else "winner", " ".join(sentences)
+    return "tie" if tied_names else "winner", " ".join(sentences)
 
 
 def _describe_miss(trials: StudyContext, names: Sequence[str]) -> str:
@@ -408,6 +426,7 @@ def _describe_miss(trials: StudyContext, names: Sequence[str]) -> str:
 
 
 def _retry_command(trials: StudyContext, *changes: str) -> str:
+    """Return the command that runs this study again, with ``changes`` such as "steps=N"."""
     options = "".join(f" --set study.{change}" for change in changes)
     return f"`keepstep retry {shlex.quote(study_name(trials.spec, trials.study))}{options}`"
 
@@ -419,6 +438,7 @@ def _label_job(job: ComparedJob) -> str:
 def _build_bars(
     jobs: Mapping[str, ComparedJob], ranking: CostRanking, currency: str | None
 ) -> list[Bar]:
+    """Return one bar per job, whose length is its total as a share of the highest one."""
     highest = max(ranking.totals.values()).value
     return [
         Bar(
@@ -437,16 +457,17 @@ def _build_bars(
 def _write_notes(
     trials: StudyContext, jobs: Mapping[str, ComparedJob], ranking: CostRanking
 ) -> list[str]:
+    """Return the report's notes: how the figures came about, and what they leave out."""
     study = trials.study
     notes = [
         (
             f"{describe_range(study.repeats)} A difference counts if the ranges do not overlap, "
-            f"and it is above {share(NOISE)}."
+            f"and it is above {share(NOISE_SHARE)}."
         )
     ]
     if study.until is not None:
         notes.append(f"A job has reached the target when the mean of its last {WINDOW} values has.")
-    elif len({job.batch for job in jobs.values()} - {None}) > 1:
+    elif len({job.batch for job in jobs.values()} - {None}) > 1:  # the known batch sizes differ
         notes.append(
             "A larger batch may need more samples for the same result. Measure that with --until."
         )

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from keepstep.common.formatting.units import format_money, format_number
-from keepstep.schemas import Chart, Table
+from keepstep.schemas import Chart, Line, Table
 from orchestrator.core.experiments.findings import build_line, build_table, duration, share
 from orchestrator.core.experiments.studies.equal_work import ComparedJob, describe_target
 from orchestrator.core.experiments.studies.full_run import RunEstimate
@@ -20,26 +20,33 @@ from orchestrator.core.experiments.trials import (
 from orchestrator.core.model.periods import HOUR
 from orchestrator.core.spec.experiments import Study
 
-POINTS = 200  # of a curve in the chart
+MAX_CURVE_POINTS = 200  # of a curve in the chart
 ComparisonRow = dict[str, Any]
 
 
 def collect_figures(
-    job: ComparedJob, killed: TrialResult, run: RunEstimate, people: float | None
+    job: ComparedJob, killed: TrialResult, run: RunEstimate, labor_cost: float | None
 ) -> ComparisonRow:
-    """Return a job's entry in ``data``. ``people``: the cost of their work."""
+    """Return a job's figures, for the report's tables and its ``data``.
+
+    ``killed``: its trial with a kill. ``run``: its projected full run. ``labor_cost``: of people's
+    work.
+    """
     timings = [measure_timing(each) for each in job.runs]
-    per_second = None if run.hourly is None else run.hourly / HOUR
-    lost_cost = None if per_second is None else run.lost_s * per_second
-    needed = [distance.steps for distance in job.distances if distance.has_reached]
-    to_target = None
-    if len(needed) == len(timings):
-        to_target = MedianRange.of(
+    price_per_s = None if run.hourly is None else run.hourly / HOUR
+    lost_cost = None if price_per_s is None else run.lost_s * price_per_s
+    steps_to_target = [distance.steps for distance in job.distances if distance.has_reached]
+    seconds_to_target = None
+    cost_to_target = None
+    if len(steps_to_target) == len(timings):  # every trial has reached the target
+        seconds_to_target = MedianRange.of(
             [
                 timed.seconds_for(steps) - timed.end_s
-                for timed, steps in zip(timings, needed, strict=True)
+                for timed, steps in zip(timings, steps_to_target, strict=True)
             ]
         )
+        if price_per_s is not None:
+            cost_to_target = seconds_to_target.times(price_per_s)
     return {
         "name": job.name,
         "framework": job.spec.framework,
@@ -52,125 +59,104 @@ def collect_figures(
         "communication": known_mean([each.communication for each in timings]),
         "recovery_seconds": killed.recovery_s,
         "recovery_failed": killed.recovery_failed,
-        "trials_at_target": len(needed),
-        "steps_to_target": MedianRange.of(needed) if to_target else None,
-        "seconds_to_target": to_target,
-        "cost_to_target": to_target.times(per_second)
-        if to_target and per_second is not None
-        else None,
+        "trials_at_target": len(steps_to_target),
+        "steps_to_target": MedianRange.of(steps_to_target) if seconds_to_target else None,
+        "seconds_to_target": seconds_to_target,
+        "cost_to_target": cost_to_target,
         "steps": run.steps,
         "seconds": run.seconds,
         "expected_failures": run.failures,
         "cost_of_nodes": run.cost.value - (lost_cost or 0.0) if run.cost else None,
         "cost_of_failures": lost_cost,
-        "cost_of_people": people,
-        "total_cost": run.cost.plus(people or 0.0) if run.cost else None,
+        "cost_of_people": labor_cost,
+        "total_cost": run.cost.plus(labor_cost or 0.0) if run.cost else None,
     }
 
 
 def build_tables(
     rows: Sequence[ComparisonRow], study: Study, currency: str | None
 ) -> tuple[Table, Table]:
-    """Return the table of the trials, and that of the full run."""
+    """Return the table of the trials, and that of the full run. Each job is one column."""
 
-    def cells(
-        label: str, key: str, text: Callable[[Any], str | None], missing: str = "-"
+    def table_row(
+        label: str, key: str, format_value: Callable[[Any], str | None], missing: str = "-"
     ) -> list[str | None]:
-        return [
-            label,
-            *(missing if row[key] is None else _format_range(row[key], text) for row in rows),
-        ]
+        """Return the label, followed by the figure ``key`` of each job."""
+        values = [row[key] for row in rows]
+        cells = [missing if one is None else _format_range(one, format_value) for one in values]
+        return [label, *cells]
 
     in_money = partial(format_money, currency=currency)
     measured: list[list[str | None]] = [
-        cells("framework", "framework", str),
-        cells("global batch", "global_batch", str, "unknown"),
-        cells("time to the first step", "first_step_seconds", duration),
-        cells("steps per second", "steps_per_second", format_number),
-        cells("communication", "communication", share, "not measured"),
-        [
-            "recovery from a kill",
-            *(
-                "failed"
-                if r["recovery_failed"]
-                else duration(r["recovery_seconds"]) or "not measured"
-                for r in rows
-            ),
-        ],
+        table_row("framework", "framework", str),
+        table_row("global batch", "global_batch", str, missing="unknown"),
+        table_row("time to the first step", "first_step_seconds", duration),
+        table_row("steps per second", "steps_per_second", format_number),
+        table_row("communication", "communication", share, missing="not measured"),
+        ["recovery from a kill", *map(_format_recovery, rows)],
     ]
     if study.until is not None:
-        measured.append(
-            cells(
-                f"steps to {describe_target(study)}",
-                "steps_to_target",
-                format_number,
-                "not reached",
-            )
-        )
-        measured.append(
-            cells(f"time to {describe_target(study)}", "seconds_to_target", duration, "not reached")
-        )
+        target = describe_target(study)
+        measured += [
+            table_row(f"steps to {target}", "steps_to_target", format_number, "not reached"),
+            table_row(f"time to {target}", "seconds_to_target", duration, "not reached"),
+        ]
     projected = [
-        cells("hardware", "hardware", str),
-        cells("price per hour", "price_per_hour", in_money),
-        cells("steps", "steps", format_number),
-        cells("time", "seconds", duration),
-        cells("expected failures", "expected_failures", _chance),
-        *(
-            cells(f"cost of {part}", f"cost_of_{part}", in_money)
-            for part in ("nodes", "failures", "people")
-        ),
-        cells("total cost", "total_cost", in_money),
+        table_row("hardware", "hardware", str),
+        table_row("price per hour", "price_per_hour", in_money),
+        table_row("steps", "steps", format_number),
+        table_row("time", "seconds", duration),
+        table_row("expected failures", "expected_failures", _format_failure_count),
+        table_row("cost of nodes", "cost_of_nodes", in_money),
+        table_row("cost of failures", "cost_of_failures", in_money),
+        table_row("cost of people", "cost_of_people", in_money),
+        table_row("total cost", "total_cost", in_money),
     ]
     columns = ["job", *(row["name"] for row in rows)]
-    return build_table("Measured", columns, measured), build_table(
-        "The full run", columns, projected
-    )
+    measured_table = build_table("Measured", columns, measured)
+    projected_table = build_table("The full run", columns, projected)
+    return measured_table, projected_table
+
+
+def _format_recovery(row: ComparisonRow) -> str:
+    if row["recovery_failed"]:
+        return "failed"
+    return duration(row["recovery_seconds"]) or "not measured"
 
 
 def draw_curves(trials: dict[str, TrialResult], study: Study) -> list[Chart]:
-    curves = {
-        name: trial.curve[:: 1 + len(trial.curve) // POINTS]
-        for name, trial in trials.items()
-        if trial.curve
-    }
-    starts = {
-        name: measure_timing(trials[name]).start_s - curve[0].at for name, curve in curves.items()
-    }
-    by_time = [
-        build_line(name, ((starts[name] + point.at, point.value) for point in curve))
-        for name, curve in curves.items()
+    """Return two charts of the study's metric, by time and by step. ``trials``: by job name."""
+    by_time = []
+    by_step = []
+    for name, trial in trials.items():
+        if not trial.curve:
+            continue
+        stride = 1 + len(trial.curve) // MAX_CURVE_POINTS
+        curve = trial.curve[::stride]
+        # Shift the clock, so that the first point lies at the time that the trial took to start.
+        offset_s = measure_timing(trial).start_s - curve[0].at
+        by_time.append(build_line(name, ((offset_s + point.at, point.value) for point in curve)))
+        by_step.append(build_line(name, ((point.step, point.value) for point in curve)))
+    if not by_step:
+        return []
+    return [
+        _build_chart(f"{study.metric} by time", "seconds since the start", by_time, study),
+        _build_chart(f"{study.metric} by step", "step", by_step, study),
     ]
-    by_step = [
-        build_line(name, ((point.step, point.value) for point in curve))
-        for name, curve in curves.items()
-    ]
-    charts = []
-    for x, lines in (("seconds since the start", by_time), ("step", by_step)) if curves else ():
-        ends = [point[0] for each in lines for point in each["points"]]
-        target = (
-            []
-            if study.until is None
-            else [
-                build_line(
-                    "target", ((end, study.until) for end in (min(ends), max(ends))), guide=True
-                )
-            ]
-        )
-        charts.append(
-            Chart(
-                title=f"{study.metric} by {'step' if x == 'step' else 'time'}",
-                x=x,
-                y=study.metric,
-                lines=[*lines, *target],
-            )
-        )
-    return charts
 
 
-def _chance(count: float) -> str:
+def _build_chart(title: str, x_label: str, lines: list[Line], study: Study) -> Chart:
+    """Build a chart of the study's metric, with a level line at its target, if it has one."""
+    if study.until is not None:
+        x_values = [x for line in lines for x, *_ in line["points"]]
+        ends = [(min(x_values), study.until), (max(x_values), study.until)]
+        lines = [*lines, build_line("target", ends, guide=True)]
+    return Chart(title=title, x=x_label, y=study.metric, lines=lines)
+
+
+def _format_failure_count(count: float) -> str:
     return format_number(count) if count >= 0.01 else "below 0.01"
 
 
-def _format_range(value: Any, text: Callable[[Any], str | None]) -> str | None:
-    return value.in_words(text) if isinstance(value, MedianRange) else text(value)
+def _format_range(value: Any, format_value: Callable[[Any], str | None]) -> str | None:
+    return value.in_words(format_value) if isinstance(value, MedianRange) else format_value(value)

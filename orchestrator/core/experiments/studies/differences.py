@@ -1,5 +1,4 @@
-"""Finds where a disturbed trial leaves two undisturbed ones, and which difference is the cause of
-the others.
+"""Finds where a disturbed trial departs from two undisturbed ones, and the likely cause.
 
 PURE. Noise is whatever differs without a restart. If the weights and the loss have none, then noise
 is harmless, like a clock, and everything else must be equal in every bit. Otherwise a step must
@@ -13,7 +12,8 @@ import re
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import groupby, zip_longest
+from enum import IntEnum
+from itertools import zip_longest
 
 import numpy as np
 
@@ -96,8 +96,24 @@ class DifferenceReport:
     ignored: Sequence[str]
 
 
+class _CauseLikelihood(IntEnum):
+    """How likely a kind of difference is the cause of the others. Higher is likelier."""
+
+    INDIRECT = -1
+    FOLLOWER = 0  # it has moved about as far as usual
+    LOSS = 1
+    RANDOM_STATE = 2
+    COUNTER = 3  # or a position
+    JUMPED = 4
+
+
 class _FingerprintSeries:
-    """One entry of one rank, over the steps that all runs have."""
+    """One entry of one rank's state, such as a tensor, over the steps that all runs have.
+
+    ``expected``, ``repeated`` and ``found`` have its fingerprint by step, in the two undisturbed
+    runs and in the disturbed one. ``differs_at``: the steps at which ``found`` is not ``expected``.
+    ``noisy_from``: the first step at which it differs without a restart; None if it never does.
+    """
 
     def __init__(
         self, runs: ComparedRuns, rank: int, entry: FingerprintKey, steps: Sequence[int]
@@ -106,40 +122,50 @@ class _FingerprintSeries:
         self.entry = entry
         self.steps = steps
         self._resumed = runs.resumed
-        self.expected, self.repeated, self.found = (
-            {step: states[step, rank].get(entry) for step in steps}
-            for states in (runs.undisturbed, runs.repeated, runs.disturbed)
-        )
+        self.expected = {step: runs.undisturbed[step, rank].get(entry) for step in steps}
+        self.repeated = {step: runs.repeated[step, rank].get(entry) for step in steps}
+        self.found = {step: runs.disturbed[step, rank].get(entry) for step in steps}
         self.differs_at = [
             step for step in steps if not _has_same_digest(self.expected[step], self.found[step])
         ]
-        calm = runs.resumed[0] if runs.resumed else math.inf
-        noisy = {
+        first_restart = runs.resumed[0] if runs.resumed else math.inf
+        noisy_steps = {
             step for step in steps if not _has_same_digest(self.expected[step], self.repeated[step])
         }
-        self.noisy_from = min(
-            noisy | {step for step in self.differs_at if step <= calm}, default=None
-        )
+        # Up to its first restart, the disturbed run is just another undisturbed one.
+        noisy_steps.update(step for step in self.differs_at if step <= first_restart)
+        self.noisy_from = min(noisy_steps, default=None)
         self.is_loss = entry.kind is FingerprintKind.METRIC and "loss" in entry.path.lower()
         self.looks_like_clock = not self.is_loss and bool(CLOCK.search(entry.path))
 
     @property
     def trains(self) -> bool:
+        """Whether the entry shows the training itself: the loss, or an array like the weights."""
         return self.is_loss or (
             self.entry.kind is FingerprintKind.ARRAY and not self.looks_like_clock
         )
 
     @property
     def is_clock(self) -> bool:
+        """Whether it measures time: its name says so, and it is noisy, a metric or a number."""
         return self.looks_like_clock and (
             self.noisy_from is not None
             or self.entry.kind in (FingerprintKind.METRIC, FingerprintKind.NUMBER)
         )
 
     def at(self, step: int) -> StateDifference:
-        expected, found = (each and each.value for each in (self.expected[step], self.found[step]))
+        """Return the entry's expected and found value at ``step``, as a difference to report."""
+        expected = self.expected[step]
+        found = self.found[step]
+        part, _, _ = self.entry.path.partition("/")
         return StateDifference(
-            step, self.rank, self.entry.path.partition("/")[0], *self.entry, expected, found
+            step=step,
+            rank=self.rank,
+            part=part,
+            path=self.entry.path,
+            kind=self.entry.kind,
+            expected=expected.value if expected else None,
+            found=found.value if found else None,
         )
 
     def deviation(self, step: int) -> float:
@@ -148,168 +174,204 @@ class _FingerprintSeries:
 
     def usual_move(self, step: int) -> float:
         """Return the farthest that a nearby step moves the value in an undisturbed run."""
-        nearby = [
-            each
-            for each in range(step - NEARBY, step + NEARBY + 1)
-            if each in self.expected and each - 1 in self.expected
+        nearby_steps = [
+            other_step
+            for other_step in range(step - NEARBY, step + NEARBY + 1)
+            if other_step in self.expected and other_step - 1 in self.expected
         ]
         return max(
             (
-                _distance(run[each - 1], run[each])
+                _distance(run[other_step - 1], run[other_step])
                 for run in (self.expected, self.repeated)
-                for each in nearby
+                for other_step in nearby_steps
             ),
             default=0.0,
         )
 
     def jumps(self, step: int) -> float:
-        """Return the deviation in usual steps.
+        """Return the deviation at ``step``, in multiples of the value's usual move per step.
 
-        A value that only follows another one deviates by about one.
+        A value that only follows another one's error deviates by about one such move.
         """
         deviation = self.deviation(step)
         usual = self.usual_move(step)
-        return deviation / usual if usual else math.inf if deviation else 0.0
+        if usual:
+            return deviation / usual
+        return math.inf if deviation else 0.0
 
     def leaves_noise_at(self) -> int | None:
-        """Return the first step at which the deviation stands out from the noise."""
-        if self.noisy_from is not None:
-            return (
-                None
-                if self.entry.kind is FingerprintKind.DISCRETE
-                else next(filter(self._stands_out, self.differs_at), None)
-            )
+        """Return the step from which this entry really differs in a noisy training, or None."""
+        is_discrete = self.entry.kind is FingerprintKind.DISCRETE
+        if self.noisy_from is not None:  # the entry is noisy itself
+            if is_discrete:
+                return None
+            return next(filter(self._stands_out, self.differs_at), None)
         for step in self.differs_at:
-            # Two noisy runs may agree on a coarse value, such as an accuracy, by chance.
-            if self.entry.kind is FingerprintKind.DISCRETE or (
-                self.jumps(step) > 1 and self._measure_step(step) >= DIFFERS
-            ):
+            # Two noisy runs may agree on a coarse value, such as an accuracy, by chance. So the
+            # difference must be large at some step. Then it counts from its beginning.
+            if is_discrete or (self.jumps(step) > 1 and self._measure_step(step) >= DIFFERS):
                 return self.differs_at[0]
         return None
 
     def _stands_out(self, step: int) -> bool:
-        restarts = bisect_left(self._resumed, step)
-        if not restarts:
+        """Return whether a noisy entry deviates far more at ``step`` than its noise explains."""
+        earlier_restarts = bisect_left(self._resumed, step)
+        if not earlier_restarts:
             return False
-        restart = self._resumed[restarts - 1]
-        if self._measure_step(step) < (DIFFERS if step == restart + 1 else DIFFERS_ALONE):
+        restart = self._resumed[earlier_restarts - 1]
+        threshold = DIFFERS if step == restart + 1 else DIFFERS_ALONE
+        if self._measure_step(step) < threshold:
             return False
-        noise = [
-            self._veer(self.repeated, each) for each in range(step - NEARBY, step + NEARBY + 1)
-        ]
-        noise += [self._veer(self.found, each) for each in range(restart - NEARBY, restart + 1)]
-        return self._veer(self.found, step) > (
-            SOON_FACTOR if step <= restart + SOON else LATER_FACTOR
-        ) * max(noise)
+        # Measure the noise around this step in the second undisturbed run, and just before the
+        # restart in the disturbed one.
+        around_step = range(step - NEARBY, step + NEARBY + 1)
+        before_restart = range(restart - NEARBY, restart + 1)
+        noise = [self._move_difference(self.repeated, other) for other in around_step]
+        noise += [self._move_difference(self.found, other) for other in before_restart]
+        allowed_factor = SOON_FACTOR if step <= restart + SOON else LATER_FACTOR
+        return self._move_difference(self.found, step) > allowed_factor * max(noise)
 
     def _measure_step(self, step: int) -> float:
-        """Return the distance of the disturbed step, as a share of an array's update or of a
-        number.
+        """Return the relative distance between the disturbed and the undisturbed run at ``step``.
 
-        Noisy runs begin it apart.
+        For an array, compare the step's update, because noisy runs are already apart when it
+        begins. For a number, compare the value.
         """
         is_array = self.entry.kind is FingerprintKind.ARRAY
-        changes = (
-            _minus(run[step], run.get(step - 1) if is_array else None)
-            for run in (self.expected, self.found)
-        )
-        expected, found = (
-            sketch.SampleReading(sketch.ReadingKind.ARRAY, change)
-            for change in map(np.array, changes)
-        )
+
+        def read_change(run: Mapping[int, ValueFingerprint | None]) -> sketch.SampleReading:
+            baseline = run.get(step - 1) if is_array else None
+            change = np.array(_subtract_sketches(run[step], baseline))
+            return sketch.SampleReading(sketch.ReadingKind.ARRAY, change)
+
+        expected = read_change(self.expected)
+        found = read_change(self.found)
         return measure_distance(self.entry.path, None, expected, found).total
 
-    def _veer(self, run: Mapping[int, ValueFingerprint | None], step: int) -> float:
+    def _move_difference(self, run: Mapping[int, ValueFingerprint | None], step: int) -> float:
         """Return how much the move of a step differs from that in the undisturbed run."""
         if step not in run or step - 1 not in run:
             return 0.0
-        moves = (_minus(each[step], each[step - 1]) for each in (run, self.expected))
-        return math.hypot(*(left - right for left, right in zip_longest(*moves, fillvalue=0.0)))
+        move = _subtract_sketches(run[step], run[step - 1])
+        expected_move = _subtract_sketches(self.expected[step], self.expected[step - 1])
+        pairs = zip_longest(move, expected_move, fillvalue=0.0)
+        return math.hypot(*(left - right for left, right in pairs))
 
 
 def find_differences(runs: ComparedRuns) -> DifferenceReport:
-    """Compare the steps that all runs have. Raises FingerprintLimitError."""
-    series = list(_all_series(runs))
-    has_weights = any(each.entry.kind is FingerprintKind.ARRAY for each in series)
-    training = [each for each in series if (each.trains if has_weights else not each.is_clock)]
-    noise = [(each.noisy_from, each) for each in training if each.noisy_from is not None]
-    series = [each for each in series if each.differs_at or each.noisy_from is not None]
-    ignored = {
-        each for each in series if each.is_clock or (not noise and each.noisy_from is not None)
-    }
-    judged = [each for each in series if each not in ignored and each.differs_at]
-    starts = {
-        each: step
-        for each in judged
-        if (step := each.leaves_noise_at() if noise else each.differs_at[0]) is not None
-    }
-    direct = [step for each, step in starts.items() if not INDIRECT.match(each.entry.path)]
-    first: list[StateDifference] = []
-    if direct:
-        step = min(direct)
-        suspects = [
-            each for each, start in starts.items() if start <= step and step in each.differs_at
-        ]
-        first = [
-            each.at(step)
-            for each in sorted(suspects, key=lambda each: _suspicion(each, step), reverse=True)
-        ]
+    """Find the first real difference of the disturbed run, among the steps that all runs have.
+
+    Raises FingerprintLimitError.
+    """
+    all_series = list(_build_all_series(runs))
+    # The training is noisy if its weights or its loss are. Without weights, all but clocks count.
+    if any(series.entry.kind is FingerprintKind.ARRAY for series in all_series):
+        training = [series for series in all_series if series.trains]
     else:
-        ignored.update(starts)
-    noisy = min(noise, key=lambda pair: pair[0], default=None)
-    return DifferenceReport(
-        first, noisy and noisy[1].at(noisy[0]), sorted({each.entry.path for each in ignored})
-    )
+        training = [series for series in all_series if not series.is_clock]
+    noisy = {series: series.noisy_from for series in training if series.noisy_from is not None}
+    ignored = set()
+    start_steps = {}  # by series: the step from which it really differs
+    for series in all_series:
+        is_series_noisy = series.noisy_from is not None
+        if not series.differs_at and not is_series_noisy:
+            continue
+        if series.is_clock or (is_series_noisy and not noisy):  # its noise is harmless
+            ignored.add(series)
+        elif series.differs_at:
+            start_step = series.leaves_noise_at() if noisy else series.differs_at[0]
+            if start_step is not None:
+                start_steps[series] = start_step
+    first_differences = _list_first_differences(start_steps)
+    if not first_differences:  # at most indirect entries differ, so they had no effect
+        ignored.update(start_steps)
+    first_noise = None
+    if noisy:
+        earliest = min(noisy, key=lambda series: noisy[series])
+        first_noise = earliest.at(noisy[earliest])
+    ignored_paths = sorted({series.entry.path for series in ignored})
+    return DifferenceReport(first_differences, first_noise, ignored_paths)
 
 
-def _all_series(runs: ComparedRuns) -> Iterable[_FingerprintSeries]:
+def _list_first_differences(start_steps: Mapping[_FingerprintSeries, int]) -> list[StateDifference]:
+    """Return the differences at the first step that shows an effect, the likely cause first.
+
+    ``start_steps``: from when each series differs. ``INDIRECT`` entries alone show no effect.
+    """
+    direct_steps = [
+        start for series, start in start_steps.items() if not INDIRECT.match(series.entry.path)
+    ]
+    if not direct_steps:
+        return []
+    step = min(direct_steps)
+    suspects = [
+        series
+        for series, start in start_steps.items()
+        if start <= step and step in series.differs_at
+    ]
+    suspects.sort(key=lambda series: _rank_as_cause(series, step), reverse=True)
+    return [series.at(step) for series in suspects]
+
+
+def _build_all_series(runs: ComparedRuns) -> Iterable[_FingerprintSeries]:
+    """Yield a series for each entry of each rank. Raises FingerprintLimitError if too many."""
     common = runs.undisturbed.keys() & runs.repeated.keys() & runs.disturbed.keys()
-    series = values = 0
-    for rank, places in groupby(
-        sorted((rank, step) for step, rank in common), key=lambda place: place[0]
-    ):
-        steps = [step for _, step in places]
+    steps_by_rank: dict[int, list[int]] = {}
+    for step, rank in sorted(common):
+        steps_by_rank.setdefault(rank, []).append(step)
+    series_count = 0
+    value_count = 0
+    for rank, steps in sorted(steps_by_rank.items()):
         entries = dict.fromkeys(
             entry
             for run in (runs.undisturbed, runs.disturbed)
             for step in steps
             for entry in run[step, rank]
         )
-        series += len(entries)
-        values += len(entries) * len(steps)  # a path that only one step has takes space in all
-        if series > MAX_SERIES or values > MAX_FINGERPRINTS:
+        series_count += len(entries)
+        value_count += len(entries) * len(steps)  # a path that only one step has takes space in all
+        if series_count > MAX_SERIES or value_count > MAX_FINGERPRINTS:
             raise FingerprintLimitError
         yield from (_FingerprintSeries(runs, rank, entry, steps) for entry in entries)
 
 
-def _suspicion(series: _FingerprintSeries, step: int) -> tuple[int, float]:
-    """Rank a difference as a cause.
+def _rank_as_cause(series: _FingerprintSeries, step: int) -> tuple[_CauseLikelihood, float]:
+    """Return a sort key that is higher for a difference that more likely causes the others.
 
-    Causes come in this order: what jumped, positions and counters, random state, the loss, the
-    rest. A step computes its loss before it updates anything. So if the loss differs, parts that
-    moved as far as usual are only victims.
+    A step computes its loss before it updates anything. So if the loss differs, parts that moved
+    as far as usual are only victims.
     """
     jumps = series.jumps(step)
     if INDIRECT.match(series.entry.path):
-        return (2 if series.entry.path.startswith("random/") else -1), 0.0
+        if series.entry.path.startswith("random/"):
+            return _CauseLikelihood.RANDOM_STATE, 0.0
+        return _CauseLikelihood.INDIRECT, 0.0
     if series.entry.kind is FingerprintKind.METRIC:
-        return (1, jumps) if series.is_loss else (0, -1.0)
+        if series.is_loss:
+            return _CauseLikelihood.LOSS, jumps
+        return _CauseLikelihood.FOLLOWER, -1.0  # after all state that only follows
     if series.entry.kind is FingerprintKind.DISCRETE:
-        # A single number, rather than an array of counts.
-        return 3, float(series.at(step).expected is not None)
-    return (4 if jumps > JUMP else 0), jumps
+        is_single_number = series.at(step).expected is not None  # rather than an array of counts
+        return _CauseLikelihood.COUNTER, 1.0 if is_single_number else 0.0
+    if jumps > JUMP:
+        return _CauseLikelihood.JUMPED, jumps
+    return _CauseLikelihood.FOLLOWER, jumps
 
 
 def _has_same_digest(one: ValueFingerprint | None, other: ValueFingerprint | None) -> bool:
-    return (one and one.digest) == (other and other.digest)
+    """Return whether two values are equal in every bit, or are both missing."""
+    if one is None or other is None:
+        return one is other
+    return one.digest == other.digest
 
 
 def _distance(one: ValueFingerprint | None, other: ValueFingerprint | None) -> float:
     """Estimate the Euclidean distance. A missing value counts as zero."""
-    return math.hypot(*_minus(one, other))
+    return math.hypot(*_subtract_sketches(one, other))
 
 
-def _minus(one: ValueFingerprint | None, other: ValueFingerprint | None) -> list[float]:
+def _subtract_sketches(one: ValueFingerprint | None, other: ValueFingerprint | None) -> list[float]:
+    """Subtract the sketches of two values, element by element. What is missing counts as zero."""
     return [
         left - right
         for left, right in zip_longest(

@@ -69,42 +69,49 @@ class EqualWork:
 
 
 def find_length(specs: Mapping[str, JobSpec], study: Study) -> RunLength | None:
-    """Return ``total_steps`` of the first job, or else the first ``success.steps``; None if there
-    is neither.
+    """Return the length of the full run, or None if nothing gives one.
+
+    The study's ``total_steps`` are those of the first job. Otherwise the first job that has
+    ``success.steps`` decides.
     """
     if study.total_steps:
         return RunLength(next(iter(specs)), study.total_steps)
-    return next(
-        (RunLength(key, spec.success.steps) for key, spec in specs.items() if spec.success.steps),
-        None,
-    )
+    for key, spec in specs.items():
+        if spec.success.steps:
+            return RunLength(key, spec.success.steps)
+    return None
 
 
 def find_target_index(curve: TrialCurve, metric: str, target: float) -> int | None:
-    """Return the index of the point at which the mean of the last WINDOW values has reached
-    ``target``.
+    """Return the index of the point at which the curve's moving mean reaches ``target``, or None.
 
     A loss must fall. Any other metric must cross the target, coming from its first value.
     """
-    known = [(index, point.value) for index, point in enumerate(curve) if point.value is not None]
+    indexes = [index for index, point in enumerate(curve) if point.value is not None]
+    values = [point.value for point in curve if point.value is not None]
     window = _window_size(curve)
-    sign = 1 if "loss" in metric.lower() or (known and known[0][1] >= target) else -1
-    for end in range(window, len(known) + 1):
-        if sign * fmean(value for _, value in known[end - window : end]) <= sign * target:
-            return known[end - 1][0]
+    must_fall = "loss" in metric.lower() or (values and values[0] >= target)
+    for end in range(window, len(values) + 1):
+        mean = fmean(values[end - window : end])
+        has_reached = mean <= target if must_fall else mean >= target
+        if has_reached:
+            return indexes[end - 1]
     return None
 
 
 def measure_distance(trial: TrialResult, metric: str, target: float) -> TargetDistance:
-    """Return how far the target was for a trial that has a curve."""
+    """Return how many steps a trial needed to reach the target. It must have a curve."""
     curve = trial.curve
-    last = find_target_index(curve, metric, target)
-    if last is None:
+    window_end = find_target_index(curve, metric, target)
+    if window_end is None:
         return TargetDistance(curve[-1].step - trial.first_step, has_reached=False)
-    first = last + 1 - _window_size(curve)
-    lag = (curve[last].step - curve[first].step) / 2
+    window_start = window_end + 1 - _window_size(curve)
+    lag = (curve[window_end].step - curve[window_start].step) / 2
     return TargetDistance(
-        curve[last].step - trial.first_step, has_reached=True, lag=lag, is_instant=first == 0
+        curve[window_end].step - trial.first_step,
+        has_reached=True,
+        lag=lag,
+        is_instant=window_start == 0,
     )
 
 
@@ -130,9 +137,9 @@ def match_target(jobs: Mapping[str, ComparedJob], study: Study) -> EqualWork:
 def match_samples(
     jobs: Mapping[str, ComparedJob], length: RunLength, study: Study
 ) -> EqualWork | None:
-    """Give each job the samples of ``length``.
+    """Give each job as many steps as it needs to see the samples of the run ``length``.
 
-    Return None if a batch is unknown, unless the user says that all are the same.
+    Return None if a batch size is unknown, unless the user says that all are the same.
     """
     batches = {key: job.batch for key, job in jobs.items() if job.batch}
     if len(batches) == len(jobs):
@@ -154,7 +161,10 @@ def match_samples(
 
 
 def match_progress(jobs: Mapping[str, ComparedJob], length: RunLength, study: Study) -> EqualWork:
-    """Give a job that needed twice the steps to the target twice the steps of ``length``."""
+    """Scale each job's steps to the target, so that they match the full run of the job ``length``.
+
+    A job that needed twice as many steps to the target gets twice as many for its full run.
+    """
     needed = {
         key: [max(1.0, distance.steps - distance.lag) for distance in job.distances]
         for key, job in jobs.items()
@@ -170,5 +180,6 @@ def match_progress(jobs: Mapping[str, ComparedJob], length: RunLength, study: St
 
 
 def _window_size(curve: TrialCurve) -> int:
-    # Rare values are means already.
-    return WINDOW if len(curve) > 1 and curve[1].step - curve[0].step < WINDOW else 1
+    """Return how many values of a curve to average. Values that are rare are means already."""
+    is_dense = len(curve) > 1 and curve[1].step - curve[0].step < WINDOW
+    return WINDOW if is_dense else 1

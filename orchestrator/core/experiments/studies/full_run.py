@@ -70,48 +70,50 @@ def estimate_run(
     cluster: ClusterReliability,
     killed: TrialResult | None = None,
 ) -> RunEstimate:
-    """Project the job ``spec`` from each of ``runs``, on their number of nodes.
-
-    Raises UnusableTrialError.
+    """Project the time and cost of the job ``spec`` from its trials ``runs``, on their nodes.
 
     ``steps``: the length of the full run, for each of ``runs``. ``killed``: a trial that shows
-    whether the job survives a kill.
+    whether the job survives a kill. Raises UnusableTrialError.
     """
     nodes = runs[0].job.spec.resources.nodes
     spares = spec.resources.spare_nodes
-    between_s = cluster.seconds_between_failures(nodes)
+    between_failures_s = cluster.seconds_between_failures(nodes)
     timings = [measure_timing(run) for run in runs]
-    undisturbed = [timed.seconds_for(count) for timed, count in zip(timings, steps, strict=True)]
+    undisturbed_s = [
+        timing.seconds_for(count) for timing, count in zip(timings, steps, strict=True)
+    ]
 
-    unsaved_s = _unsaved_seconds(spec, runs, killed, between_s)
+    unsaved_s = _unsaved_seconds(spec, runs, killed, between_failures_s)
     # On average, a failure comes halfway between two saves.
-    repeated_s = min(unsaved_s, median(undisturbed)) / 2
-    failures = median(undisturbed) / between_s
-    lost_s = failures * (median(timed.start_s for timed in timings) + repeated_s)
-    seconds = [each + lost_s for each in undisturbed]
+    repeated_s = min(unsaved_s, median(undisturbed_s)) / 2
+    failures = median(undisturbed_s) / between_failures_s
+    lost_s = failures * (median(timing.start_s for timing in timings) + repeated_s)
+    seconds = [each + lost_s for each in undisturbed_s]
 
-    prices = [run.hourly * (1 + spares / nodes) for run in runs if run.hourly is not None]
-    is_priced = len(prices) == len(runs)
+    # Trials run without spares, but the full run pays for them.
+    hourly_prices = [run.hourly * (1 + spares / nodes) for run in runs if run.hourly is not None]
+    is_priced = len(hourly_prices) == len(runs)
+    cost = None
+    if is_priced:
+        pairs = zip(seconds, hourly_prices, strict=True)
+        cost = MedianRange.of([run_s * price / HOUR for run_s, price in pairs])
     return RunEstimate(
         steps=round(median(steps)),
         seconds=MedianRange.of(seconds),
         failures=failures,
         lost_s=lost_s,
         hardware=_describe_nodes(runs, spares),
-        hourly=median(prices) if is_priced else None,
-        cost=MedianRange.of(
-            [each * price / HOUR for each, price in zip(seconds, prices, strict=True)]
-        )
-        if is_priced
-        else None,
+        hourly=median(hourly_prices) if is_priced else None,
+        cost=cost,
     )
 
 
-def best_interval(write_s: float, between_s: float) -> float:
-    """Return the best seconds between checkpoints, after Young (1974): sqrt(2 x time of a write x
-    mean time between failures).
+def best_interval(write_s: float, between_failures_s: float) -> float:
+    """Return the best seconds between checkpoints, but at least the time of two writes.
+
+    After Young (1974), that is sqrt(2 x time of a write x mean time between failures).
     """
-    return max(2 * write_s, math.sqrt(2 * write_s * between_s))
+    return max(2 * write_s, math.sqrt(2 * write_s * between_failures_s))
 
 
 def checkpoint_interval(spec: JobSpec, step_s: float, auto_s: float) -> float | None:
@@ -119,18 +121,13 @@ def checkpoint_interval(spec: JobSpec, step_s: float, auto_s: float) -> float | 
 
     ``auto_s``: what "auto" stands for.
     """
-    given = spec.checkpoint
-    by_steps = (
-        given.every_steps * step_s if isinstance(given.every_steps, int) else given.every_steps
-    )
-    return min(
-        (
-            auto_s if each == "auto" else float(each)
-            for each in (by_steps, given.every_seconds)
-            if each
-        ),
-        default=None,
-    )
+    every_steps = spec.checkpoint.every_steps
+    by_steps = every_steps * step_s if isinstance(every_steps, int) else every_steps
+    intervals_s = []
+    for setting in (by_steps, spec.checkpoint.every_seconds):  # each: seconds, "auto" or None
+        if setting:
+            intervals_s.append(auto_s if setting == "auto" else float(setting))
+    return min(intervals_s, default=None)
 
 
 def describe_range(trials: int) -> str:
@@ -144,26 +141,28 @@ def describe_range(trials: int) -> str:
 
 
 def _unsaved_seconds(
-    spec: JobSpec, runs: Sequence[TrialResult], killed: TrialResult | None, between_s: float
+    spec: JobSpec,
+    runs: Sequence[TrialResult],
+    killed: TrialResult | None,
+    between_failures_s: float,
 ) -> float:
-    """Return the time between two saves that outlive a node; infinite if the job would
-    start over.
-    """
+    """Return the time between two saves that outlive a node; infinite if the job starts over."""
     if killed is not None and killed.recovery_failed:
         return math.inf
     step_s = median(measure_timing(run).step_s for run in runs)
     if runs[0].job.spec.resources.nodes > 1:  # another node has a replica of the snapshot
         every = spec.checkpoint.snapshot_every_steps
         return step_s if every == "auto" else every * step_s
-    writes = [
+    write_times_s = [
         trial.checkpoint.write_seconds for trial in (*runs, killed) if trial and trial.checkpoint
     ]
-    auto_s = best_interval(median(writes), between_s) if writes else math.inf
+    auto_s = best_interval(median(write_times_s), between_failures_s) if write_times_s else math.inf
     interval_s = checkpoint_interval(spec, step_s, auto_s)
     return math.inf if interval_s is None else interval_s
 
 
 def _describe_nodes(runs: Sequence[TrialResult], spares: int) -> str:
+    """Return a text such as "2 nodes and 1 spare with 8 H100 GPUs each"."""
     resources = runs[0].job.spec.resources
     if resources.gpus_per_node:
         gpu_type = " or ".join(sorted({name for run in runs for name in run.gpu_types}))

@@ -62,38 +62,34 @@ def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
 
 
 def conclude_study(trials: StudyContext) -> Findings:
-    """Compare the fp32 and mixed-precision trials, and return the findings.
-
-    The table has about ROWS windows, always with the last one, the worst one, and the one where
-    the curves part.
-    """
+    """Compare the fp32 and mixed-precision trials, and return the findings."""
     study = trials.study
     result = compare_curves(
-        _curve(trials.run("fp32"), study.metric),
-        _curve(trials.run("mixed"), study.metric),
+        _read_curve(trials.run("fp32"), study.metric),
+        _read_curve(trials.run("mixed"), study.metric),
         study.tolerance,
     )
     data = asdict(result) | {"metric": study.metric, "tolerance": study.tolerance}
     windows = result.windows
     if not windows:
         return build_findings(result.verdict, result.message, data=data)
-    every = math.ceil(len(windows) / ROWS)
-    always = (windows[-1], max(windows, key=lambda window: window.difference or 0.0))
-    shown = [
-        one
-        for number, one in enumerate(windows, 1)
-        if number % every == 0 or one in always or one.first_step == result.parts_at
-    ]
+    shown = _select_table_windows(result)
     rows = [
         [f"{one.first_step}-{one.last_step}", one.fp32, one.mixed, percent(one.difference)]
         for one in shown
     ]
-    drawn = windows[:: 1 + len(windows) // POINTS]
+    stride = 1 + len(windows) // POINTS
+    drawn = windows[::stride]
     lines = [
-        build_line(name, ((one.last_step, getattr(one, name)) for one in drawn))
-        for name in ("fp32", "mixed")
+        build_line("fp32", ((window.last_step, window.fp32) for window in drawn)),
+        build_line("mixed", ((window.last_step, window.mixed) for window in drawn)),
     ]
-    floored = any(abs(one.fp32) < FLOOR * abs(windows[0].fp32) for one in shown)
+    notes = []
+    if any(abs(window.fp32) < FLOOR * abs(windows[0].fp32) for window in shown):
+        notes.append(
+            f"Where fp32 is below {100 * FLOOR:g} % of its first mean, "
+            "the difference is relative to that limit."
+        )
     return build_findings(
         result.verdict,
         result.message,
@@ -102,65 +98,64 @@ def conclude_study(trials: StudyContext) -> Findings:
         ],
         charts=[Chart(title=study.metric, x="step", y=study.metric, lines=lines)],
         data=data,
-        notes=[
-            (
-                f"Where fp32 is below {100 * FLOOR:g} % of its first mean, "
-                "the difference is relative to that limit."
-            )
-        ]
-        * floored,
+        notes=notes,
     )
 
 
-def _curve(trial: TrialResult, metric: str) -> ValuesByStep:
+def _select_table_windows(result: CurveComparison) -> list[CurveWindow]:
+    """Return about ``ROWS`` evenly spaced windows.
+
+    They always include the last one, the worst one, and the one where the curves part.
+    """
+    windows = result.windows
+    stride = math.ceil(len(windows) / ROWS)
+    worst = max(windows, key=lambda window: window.difference or 0.0)
+    return [
+        window
+        for number, window in enumerate(windows, start=1)
+        if number % stride == 0
+        or window in (windows[-1], worst)
+        or window.first_step == result.parts_at
+    ]
+
+
+def _read_curve(trial: TrialResult, metric: str) -> ValuesByStep:
+    """Return a trial's values of the metric by step, with NaN where they are not finite.
+
+    Raises UnusableTrialError if it has failed, lacks the metric, or could not be forced into fp32.
+    """
     if trial.failure:
         raise UnusableTrialError(trial.failure)
     if not trial.curve:
-        known = ", ".join([*trial.job.metrics][:10])
-        remedy = f"Set --metric to one that it has: {known}." if known else "Pass it to `run.step`."
+        metric_names = ", ".join([*trial.job.metrics][:10])
+        remedy = (
+            f"Set --metric to one that it has: {metric_names}."
+            if metric_names
+            else "Pass it to `run.step`."
+        )
         raise UnusableTrialError(f"{trial.job.name} reported no metric {metric!r}. {remedy}")
-    event = next(
-        (event for event in trial.events if event.reason == EventReason.FP32_NOT_FORCED), None
-    )
-    if event:
-        raise UnusableTrialError(f"{mark_source(event.message, event.source)}.")
+    for event in trial.events:
+        if event.reason == EventReason.FP32_NOT_FORCED:
+            raise UnusableTrialError(f"{mark_source(event.message, event.source)}.")
     return {point.step: math.nan if point.value is None else point.value for point in trial.curve}
 
 
 def compare_curves(fp32: ValuesByStep, mixed: ValuesByStep, tolerance: float) -> CurveComparison:
-    """Compare the steps that both curves have.
+    """Return whether a metric's curve in mixed precision agrees with its curve in fp32.
 
-    ``tolerance``: largest relative difference of a window, such as 0.02.
+    Only the steps that both have count. ``tolerance``: the largest relative difference between the
+    means of a window, such as 0.02.
     """
     steps = sorted(fp32.keys() & mixed.keys())
-    if not steps:
-        return CurveComparison(
-            "unknown",
-            "The two runs reported this metric at different steps. Pass it to every `run.step`.",
-        )
-    broken = [step for step in steps if not math.isfinite(fp32[step])]
-    if broken:
-        return CurveComparison(
-            "unknown",
-            f"Even the fp32 run is NaN or infinite at step {broken[0]}. "
-            "Check the learning rate and the data.",
-        )
-    if all(fp32[step] == mixed[step] for step in steps):
-        text = (
-            "Both curves are identical, so both runs used the same precision. "
-            "KeepStep turns off autocast and Keras policies."
-        )
-        return CurveComparison(
-            "unknown",
-            f"{text} If your script picks data types itself, "
-            "pick float32 when `run.force_fp32` is true.",
-        )
-    windows = _windows(steps, fp32, mixed)
-    outside = [
+    obstacle = _explain_incomparable(steps, fp32, mixed)
+    if obstacle is not None:
+        return CurveComparison("unknown", obstacle)
+    windows = _compare_windows(steps, fp32, mixed)
+    differing = [
         window for window in windows if window.difference is None or window.difference > tolerance
     ]
     limit = f"{100 * tolerance:g} %"
-    if not outside:
+    if not differing:
         largest = percent(max(window.difference or 0.0 for window in windows))
         return CurveComparison(
             "agree",
@@ -168,49 +163,66 @@ def compare_curves(fp32: ValuesByStep, mixed: ValuesByStep, tolerance: float) ->
             f"The largest difference is {largest}.",
             windows,
         )
-    first = outside[0]
-    broken = [step for step in steps if not math.isfinite(mixed[step])]
-    if broken:
+    first = differing[0]
+    non_finite_steps = [step for step in steps if not math.isfinite(mixed[step])]
+    if non_finite_steps:
         advice = (
-            f"The mixed run is NaN or infinite at step {broken[0]}. "
+            f"The mixed run is NaN or infinite at step {non_finite_steps[0]}. "
             "Use bfloat16, or compute the loss in float32."
         )
-    elif outside[-1] is windows[-1]:
+    elif differing[-1] is windows[-1]:
         advice = (
             f"They end {percent(windows[-1].difference)} apart. Keep the weights in float32. "
             "With float16, use a gradient scaler."
         )
     else:
         advice = (
-            f"They agree again after step {outside[-1].last_step}, so this may be harmless. "
+            f"They agree again after step {differing[-1].last_step}, so this may be harmless. "
             "Try another --seed."
         )
     text = (
         f"The curves part by more than {limit} at steps {first.first_step} to {first.last_step}. "
         f"{advice}"
     )
-    return CurveComparison("differ", text, windows, first.first_step)
+    return CurveComparison("differ", text, windows, parts_at=first.first_step)
 
 
-def _windows(steps: list[int], fp32: ValuesByStep, mixed: ValuesByStep) -> tuple[CurveWindow, ...]:
+def _explain_incomparable(steps: list[int], fp32: ValuesByStep, mixed: ValuesByStep) -> str | None:
+    """Return why comparing the curves at their common ``steps`` would prove nothing, or None."""
+    if not steps:
+        return "The two runs reported this metric at different steps. Pass it to every `run.step`."
+    for step in steps:
+        if not math.isfinite(fp32[step]):
+            return (
+                f"Even the fp32 run is NaN or infinite at step {step}. "
+                "Check the learning rate and the data."
+            )
+    if all(fp32[step] == mixed[step] for step in steps):
+        return (
+            "Both curves are identical, so both runs used the same precision. "
+            "KeepStep turns off autocast and Keras policies. "
+            "If your script picks data types itself, pick float32 when `run.force_fp32` is true."
+        )
+    return None
+
+
+def _compare_windows(
+    steps: list[int], fp32: ValuesByStep, mixed: ValuesByStep
+) -> tuple[CurveWindow, ...]:
+    """Cut ``steps`` into windows of about ``WINDOW``, and compare the curves' means in each."""
     count = max(1, len(steps) // WINDOW)  # windows share the remainder, so that none is short
-    floor = FLOOR * fmean(abs(fp32[step]) for step in steps[:WINDOW])
+    smallest_scale = FLOOR * fmean(abs(fp32[step]) for step in steps[:WINDOW])
     windows = []
     for index in range(count):
         span = steps[index * len(steps) // count : (index + 1) * len(steps) // count]
-        expected, found = (sum(curve[step] for step in span) / len(span) for curve in (fp32, mixed))
-        if math.isfinite(found):
-            windows.append(
-                CurveWindow(
-                    span[0],
-                    span[-1],
-                    expected,
-                    found,
-                    abs(found - expected) / (max(abs(expected), floor) or 1.0),
-                )
-            )
+        fp32_mean = sum(fp32[step] for step in span) / len(span)
+        mixed_mean = sum(mixed[step] for step in span) / len(span)
+        if math.isfinite(mixed_mean):
+            scale = max(abs(fp32_mean), smallest_scale) or 1.0
+            difference = abs(mixed_mean - fp32_mean) / scale
+            windows.append(CurveWindow(span[0], span[-1], fp32_mean, mixed_mean, difference))
         else:
-            windows.append(CurveWindow(span[0], span[-1], expected, None, None))
+            windows.append(CurveWindow(span[0], span[-1], fp32_mean, mixed=None, difference=None))
     return tuple(windows)
 
 

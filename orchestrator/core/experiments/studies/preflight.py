@@ -5,7 +5,7 @@ Each line has a figure, a verdict and a next step. PURE.
 
 from __future__ import annotations
 
-from dataclasses import asdict, astuple, dataclass
+from dataclasses import asdict, dataclass
 from itertools import pairwise
 from typing import Literal
 
@@ -54,7 +54,7 @@ from orchestrator.core.spec.experiments import Study
 from orchestrator.core.spec.job_spec import JobSpec
 
 PreflightVerdict = Literal["ok", "warning", "problem", "unknown"]
-# Shares of a step.
+# A wait that takes these shares of a step gets a warning, or counts as a problem.
 WARN = THRESHOLDS[BottleneckKind.DATA]
 CRITICAL = 0.2
 MANY_FILES = 10_000
@@ -87,14 +87,15 @@ def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     The trial in mixed precision is the job as it is, so it is the first of those that give the
     speed.
     """
-    plain = trial_spec(spec, study, "probe")
-    changes = {
+    probe_spec = trial_spec(spec, study, "probe")
+    probe_changes = {
         "trial": None,
         "command": PROBE_COMMAND,
         "start_from": None,
         "framework": base_framework(spec.framework),
     }
-    probe = {} if spec.roles else {"probe": plain.model_copy(update=changes)}
+    # The probe runs KeepStep's own program on the job's nodes, to measure network and files.
+    probe = {} if spec.roles else {"probe": probe_spec.model_copy(update=probe_changes)}
     repeats = {name: trial_spec(spec, study, name) for name in _name_repeats(study)}
     resumes = resume.plan_trials(
         spec, study.model_copy(update={"steps": min(study.steps, RESUME_STEPS)})
@@ -103,31 +104,38 @@ def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
 
 
 def conclude_study(trials: StudyContext) -> Findings:
+    """Go through the checklist, and return the report.
+
+    Raises TrialNeededError while a trial is missing, and UnusableTrialError if there is no answer.
+    """
     spec = trials.spec
     trial = trials.run("mixed")
-    timed = measure_timing(trial)
+    timing = measure_timing(trial)
     probe = (
         combine_probes(trials.run("probe").logs, spec.resources.nodes)
         if "probe" in trials.planned
         else PreflightProbe()
     )
     checks = [
-        _check_data(spec, timed),
-        _check_files(probe, timed),
-        *_check_exchange(spec, trial, timed, probe),
-        _check_latency(spec, timed, probe),
-        _check_interval(trials, trial, timed),
+        _check_data(spec, timing),
+        _check_files(probe, timing),
+        *_check_exchange(spec, trial, timing, probe),
+        _check_latency(spec, timing, probe),
+        _check_interval(trials, trial, timing),
         _check_resume(trials),
         _check_precision(trials),
         _check_memory(spec, trial, probe),
     ]
     run = _project_run(trials, trial)
     checks.append(_check_limits(spec, run, trials.cluster.currency))
-    bottleneck = _bottleneck(spec, trial, timed, probe)
-    verdict = next(
-        (each for each in ("problem", "warning") if any(check.verdict == each for check in checks)),
-        "ready",
-    )
+    bottleneck = _find_real_bottleneck(spec, trial, timing, probe)
+    verdicts = {check.verdict for check in checks}
+    if "problem" in verdicts:
+        verdict = "problem"
+    elif "warning" in verdicts:
+        verdict = "warning"
+    else:
+        verdict = "ready"
     method = [describe_range(trials.study.repeats), METHOD, UNCHECKED_END] if run else []
     figures = {
         "steps": run and run.steps,
@@ -142,10 +150,10 @@ def conclude_study(trials: StudyContext) -> Findings:
             build_table(
                 "Checklist",
                 ["check", "verdict", "figure", "next step"],
-                [astuple(check)[:4] for check in checks],
+                [(check.name, check.verdict, check.figure, check.next_step) for check in checks],
             )
         ],
-        charts=_step_times(trial),
+        charts=_draw_step_times(trial),
         notes=[bottleneck.message, *method, trials.cluster.note],
         data={
             "bottleneck": bottleneck.kind.value,
@@ -157,10 +165,12 @@ def conclude_study(trials: StudyContext) -> Findings:
 
 
 def _name_repeats(study: Study) -> list[str]:
+    """Return the names of the further trials that measure the speed. "mixed" is the first."""
     return [f"speed{number}" for number in range(2, study.repeats + 1)]
 
 
 def _project_run(trials: StudyContext, first: TrialResult) -> RunEstimate | None:
+    """Estimate the full run from the trial ``first`` and its repeats; None if it has no length."""
     steps = total_steps(trials.spec, trials.study, first.first_step)
     if steps is None:
         return None
@@ -171,7 +181,7 @@ def _project_run(trials: StudyContext, first: TrialResult) -> RunEstimate | None
 
 
 def _write_answer(checks: list[PreflightCheck]) -> str:
-    """The last check is that of time and cost."""
+    """Sum up the checklist in a few sentences. They end with its last check: time and cost."""
     has_problem = any(check.verdict == "problem" for check in checks)
     sentences = ["No, the job is not ready." if has_problem else "Yes, the job is ready."]
     for verdict, words in (
@@ -189,66 +199,76 @@ def _write_answer(checks: list[PreflightCheck]) -> str:
 
 
 def _grade_value(value: float, warn: float = WARN, critical: float = CRITICAL) -> PreflightVerdict:
-    return "problem" if value >= critical else "warning" if value >= warn else "ok"
+    if value >= critical:
+        return "problem"
+    return "warning" if value >= warn else "ok"
 
 
-def _check(
+def _make_check(
     name: str, verdict: PreflightVerdict, figure: str, remedy: str, value: float | None = None
 ) -> PreflightCheck:
+    """Build a line of the checklist. It shows the ``remedy`` only if the verdict is not "ok"."""
     return PreflightCheck(name, verdict, figure, NOTHING if verdict == "ok" else remedy, value)
 
 
 def _exchange_s(spec: JobSpec, trial: TrialResult, probe: PreflightProbe) -> float | None:
     """Return the time of one ring all-reduce of the gradients, without the latency."""
-    gradients = trial.facts.gradient_bytes
-    speed = probe.bus_bytes_per_second
+    gradient_bytes = trial.facts.gradient_bytes
+    bytes_per_s = probe.bus_bytes_per_second
     ranks = spec.resources.world_size
-    return gradients * 2 * (ranks - 1) / ranks / speed if gradients and speed else None
-
-
-def _bottleneck(
-    spec: JobSpec, trial: TrialResult, timed: TrialTiming, probe: PreflightProbe
-) -> BottleneckVerdict:
-    """If another rank is late in each step, the wait looks like communication.
-
-    Only the probe can tell them apart.
-    """
-    found = find_bottleneck(trial.attempt, spec)
-    needed_s = _exchange_s(spec, trial, probe)
-    if (
-        found.kind is not BottleneckKind.COMMUNICATION
-        or needed_s is None
-        or timed.parts.compute < timed.parts.communication
-    ):
-        return found
-    if needed_s + (probe.latency_seconds or 0.0) >= timed.parts.communication / 4:
-        return found
-    text = (
-        f"Computing limits the speed. Ranks wait for each other in {share(found.share)} of each "
-        "step."
+    return (
+        gradient_bytes * 2 * (ranks - 1) / ranks / bytes_per_s
+        if gradient_bytes and bytes_per_s
+        else None
     )
-    return BottleneckVerdict(BottleneckKind.COMPUTE, text, "")
 
 
-def _check_data(spec: JobSpec, timed: TrialTiming) -> PreflightCheck:
-    wait = timed.data_wait
-    if wait is None:
+def _find_real_bottleneck(
+    spec: JobSpec, trial: TrialResult, timing: TrialTiming, probe: PreflightProbe
+) -> BottleneckVerdict:
+    """Return the trial's bottleneck, but do not blame a network that the probe found fast enough.
+
+    If another rank is late in each step, the wait looks like communication. Only the probe can
+    tell them apart.
+    """
+    verdict = find_bottleneck(trial.attempt, spec)
+    exchange_s = _exchange_s(spec, trial, probe)
+    if (
+        verdict.kind is not BottleneckKind.COMMUNICATION
+        or exchange_s is None
+        or timing.parts.compute < timing.parts.communication
+    ):
+        return verdict
+    network_s = exchange_s + (probe.latency_seconds or 0.0)
+    if network_s >= timing.parts.communication / 4:  # the network explains a fair part of the wait
+        return verdict
+    text = (
+        "Computing limits the speed. "
+        f"Ranks wait for each other in {share(verdict.share)} of each step."
+    )
+    return BottleneckVerdict(BottleneckKind.COMPUTE, text, next_step="")
+
+
+def _check_data(spec: JobSpec, timing: TrialTiming) -> PreflightCheck:
+    wait_share = timing.data_wait
+    if wait_share is None:
         return PreflightCheck(
             "data loading",
             "unknown",
             "KeepStep cannot see the script wait for data.",
             select_advice(spec).measure_data,
         )
-    return _check(
+    return _make_check(
         "data loading",
-        _grade_value(wait),
-        f"Waiting for data takes {share(wait)} of each step.",
+        _grade_value(wait_share),
+        f"Waiting for data takes {share(wait_share)} of each step.",
         select_advice(spec).faster_data,
-        wait,
+        wait_share,
     )
 
 
-def _check_files(probe: PreflightProbe, timed: TrialTiming) -> PreflightCheck:
+def _check_files(probe: PreflightProbe, timing: TrialTiming) -> PreflightCheck:
+    """Check for many small data files. They are a problem only if the job also waits for data."""
     if probe.files is None:
         return PreflightCheck("small files", "unknown", "The files were not counted.", NO_PROBE)
     if not probe.files:
@@ -263,17 +283,16 @@ def _check_files(probe: PreflightProbe, timed: TrialTiming) -> PreflightCheck:
         if probe.read_files_per_second
         else ""
     )
-    count = (
-        f"{'At least ' * (not probe.walk_complete)}{probe.files:,} file{'s' * (probe.files > 1)}"
-    )
-    figure = f"{count}, typically {format_decimal_bytes(probe.median_file_bytes or 0)}.{speed}"
-    is_many = (probe.files >= MANY_FILES or not probe.walk_complete) and (
-        probe.median_file_bytes or 0
-    ) < SMALL_BYTES
-    verdict: PreflightVerdict = (
-        "ok" if not is_many else "problem" if (timed.data_wait or 0.0) >= WARN else "warning"
-    )
-    return _check(
+    count = f"{probe.files:,} file{'s' if probe.files > 1 else ''}"
+    if not probe.walk_complete:
+        count = f"At least {count}"
+    median_bytes = probe.median_file_bytes or 0
+    figure = f"{count}, typically {format_decimal_bytes(median_bytes)}.{speed}"
+    has_many_files = probe.files >= MANY_FILES or not probe.walk_complete
+    verdict: PreflightVerdict = "ok"
+    if has_many_files and median_bytes < SMALL_BYTES:
+        verdict = "problem" if (timing.data_wait or 0.0) >= WARN else "warning"
+    return _make_check(
         "small files",
         verdict,
         figure,
@@ -283,149 +302,165 @@ def _check_files(probe: PreflightProbe, timed: TrialTiming) -> PreflightCheck:
 
 
 def _check_exchange(
-    spec: JobSpec, trial: TrialResult, timed: TrialTiming, probe: PreflightProbe
+    spec: JobSpec, trial: TrialResult, timing: TrialTiming, probe: PreflightProbe
 ) -> list[PreflightCheck]:
-    """The verdict follows the measured wait, because computing hides a part of the exchange.
+    """Check whether the network is fast enough to exchange the gradients.
 
-    A wait that is far longer than the exchange gets a line of its own."""
+    The verdict follows the measured wait, because computing hides a part of the exchange. A wait
+    that is far longer than the exchange gets a line of its own.
+    """
     if spec.resources.world_size == 1 and not spec.resources.devices_per_node:
         return [PreflightCheck("bandwidth", "ok", "One rank exchanges nothing.")]
-    needed_s = _exchange_s(spec, trial, probe)
-    needed = None if needed_s is None else min(1.0, needed_s / timed.step_s)
-    wait = timed.communication
-    parts = []
+    exchange_s = _exchange_s(spec, trial, probe)
+    exchange_share = None if exchange_s is None else min(1.0, exchange_s / timing.step_s)
+    wait_share = timing.communication
+    sentences = []
     if probe.bus_bytes_per_second:
-        parts.append(f"The ranks exchange {format_decimal_bytes(probe.bus_bytes_per_second)}/s.")
-    if needed_s:
-        parts.append(
+        sentences.append(
+            f"The ranks exchange {format_decimal_bytes(probe.bus_bytes_per_second)}/s."
+        )
+    if exchange_s:
+        sentences.append(
             f"{format_decimal_bytes(trial.facts.gradient_bytes or 0)} of gradients "
-            f"take {duration(needed_s)}, and a step {duration(timed.step_s)}."
+            f"take {duration(exchange_s)}, and a step {duration(timing.step_s)}."
         )
     remedy = "Use a faster network, fewer nodes or larger batches, or accumulate gradients."
-    if wait is not None and needed is not None and needed < wait / 4:
-        rest = wait - needed - (probe.latency_seconds or 0.0) / timed.step_s
+    if wait_share is not None and exchange_share is not None and exchange_share < wait_share / 4:
+        unexplained_share = (
+            wait_share - exchange_share - (probe.latency_seconds or 0.0) / timing.step_s
+        )
         return [
-            _check("bandwidth", _grade_value(needed), " ".join(parts), remedy, needed),
-            _check_waiting(trial, max(0.0, rest)),
+            _make_check(
+                "bandwidth",
+                _grade_value(exchange_share),
+                " ".join(sentences),
+                remedy,
+                exchange_share,
+            ),
+            _check_waiting(trial, max(0.0, unexplained_share)),
         ]
-    if wait is not None:
-        parts.append(f"Waiting for other ranks takes {share(wait)} of each step.")
-    taken = needed if wait is None else wait
-    if taken is None:
+    if wait_share is not None:
+        sentences.append(f"Waiting for other ranks takes {share(wait_share)} of each step.")
+    graded_share = exchange_share if wait_share is None else wait_share
+    if graded_share is None:
         return [
             PreflightCheck(
                 "bandwidth",
                 "unknown",
-                " ".join(parts) or "The exchange was not measured.",
+                " ".join(sentences) or "The exchange was not measured.",
                 "Run `keepstep study scaling`.",
             )
         ]
-    return [_check("bandwidth", _grade_value(taken), " ".join(parts), remedy, taken)]
+    return [
+        _make_check(
+            "bandwidth", _grade_value(graded_share), " ".join(sentences), remedy, graded_share
+        )
+    ]
 
 
-def _check_waiting(trial: TrialResult, wait: float) -> PreflightCheck:
+def _check_waiting(trial: TrialResult, wait_share: float) -> PreflightCheck:
     figure = (
-        f"Besides the exchange of gradients, ranks wait for each other in {share(wait)} of each "
-        "step."
+        "Besides the exchange of gradients, "
+        f"ranks wait for each other in {share(wait_share)} of each step."
     )
     remedy = (
         "Give each rank equal work and cores of its own. "
         f"Look for a slow one in `keepstep get {trial.job.id} --ranks`."
     )
-    return _check("waiting for ranks", _grade_value(wait), figure, remedy, wait)
+    return _make_check("waiting for ranks", _grade_value(wait_share), figure, remedy, wait_share)
 
 
-def _check_latency(spec: JobSpec, timed: TrialTiming, probe: PreflightProbe) -> PreflightCheck:
+def _check_latency(spec: JobSpec, timing: TrialTiming, probe: PreflightProbe) -> PreflightCheck:
     if spec.resources.world_size == 1:
         return PreflightCheck("latency", "ok", "One rank exchanges nothing.")
-    seconds = probe.latency_seconds
-    if seconds is None:
+    latency_s = probe.latency_seconds
+    if latency_s is None:
         return PreflightCheck("latency", "unknown", "The latency was not measured.", NO_PROBE)
     figure = (
-        f"The smallest exchange takes {duration(seconds)}, "
-        f"which is {share(seconds / timed.step_s)} of a step."
+        f"The smallest exchange takes {duration(latency_s)}, "
+        f"which is {share(latency_s / timing.step_s)} of a step."
     )
     remedy = "Keep the nodes close with resources.same_label, or do more work per step."
-    return _check(
-        "latency", _grade_value(seconds / timed.step_s, WARN / 2), figure, remedy, seconds
+    return _make_check(
+        "latency", _grade_value(latency_s / timing.step_s, WARN / 2), figure, remedy, latency_s
     )
 
 
-def _check_interval(trials: StudyContext, trial: TrialResult, timed: TrialTiming) -> PreflightCheck:
-    given = trials.spec.checkpoint
-    between_s = trials.cluster.seconds_between_failures(trials.spec.resources.nodes)
-    expected = f"Expect a failure every {duration(between_s)}."
+def _check_interval(
+    trials: StudyContext, trial: TrialResult, timing: TrialTiming
+) -> PreflightCheck:
+    """Check the time between the job's checkpoints against the cluster's failure rate."""
+    settings = trials.spec.checkpoint
+    between_failures_s = trials.cluster.seconds_between_failures(trials.spec.resources.nodes)
+    failure_rate = f"Expect a failure every {duration(between_failures_s)}."
     if trial.checkpoint is None:
         return PreflightCheck(
             "checkpoint interval",
             "problem",
-            f"The trial wrote no checkpoint. {expected}",
+            f"The trial wrote no checkpoint. {failure_rate}",
             "Pass the state to `run.restore`.",
         )
     write_s = trial.checkpoint.write_seconds
-    best_s = best_interval(write_s, between_s)
-    every_s = checkpoint_interval(trials.spec, timed.step_s, best_s)
+    best_s = best_interval(write_s, between_failures_s)
+    every_s = checkpoint_interval(trials.spec, timing.step_s, best_s)
     remedy = f"Set checkpoint.every_steps to auto. The best interval is about {duration(best_s)}."
     if every_s is None:
         return PreflightCheck(
-            "checkpoint interval", "problem", f"The job asks for no checkpoints. {expected}", remedy
+            "checkpoint interval",
+            "problem",
+            f"The job asks for no checkpoints. {failure_rate}",
+            remedy,
         )
-    risk = min(1.0, every_s / 2 / between_s)
+    # On average, a failure costs half an interval.
+    repeated_share = min(1.0, every_s / 2 / between_failures_s)
     size = format_decimal_bytes(trial.checkpoint.bytes)
     figure = (
         f"A checkpoint every {duration(every_s)}; writing {size} takes {duration(write_s)}. "
-        f"{expected}"
+        f"{failure_rate}"
     )
-    verdict = "warning" if every_s < 2 * write_s else _grade_value(risk, 0.01, 0.05)
-    repeated = (
-        "Without snapshots, failures would repeat "
-        f"{f'{100 * risk:.2g}' if risk >= 1e-4 else 'less than 0.01'} % of the work."
-    )
-    if (
-        verdict == "ok"
-        and (pauses := timed.parts.checkpoint / timed.parts.seconds)
-        >= THRESHOLDS[BottleneckKind.CHECKPOINT]
-    ):
-        remedy = (
-            "Let the script save less often"
-            + ", and set snapshot_every_steps to auto" * (given.snapshot_every_steps != "auto")
-            + "."
-        )
+    is_too_often = every_s < 2 * write_s
+    verdict = "warning" if is_too_often else _grade_value(repeated_share, warn=0.01, critical=0.05)
+    percent = f"{100 * repeated_share:.2g}" if repeated_share >= 1e-4 else "less than 0.01"
+    repeated = f"Without snapshots, failures would repeat {percent} % of the work."
+    saving_share = timing.parts.checkpoint / timing.parts.seconds
+    if verdict == "ok" and saving_share >= THRESHOLDS[BottleneckKind.CHECKPOINT]:
+        remedy = "Let the script save less often."
+        if settings.snapshot_every_steps != "auto":
+            remedy = "Let the script save less often, and set snapshot_every_steps to auto."
         return PreflightCheck(
             "checkpoint interval",
             "warning",
-            f"{figure} Saving takes {share(pauses)} of each step.",
+            f"{figure} Saving takes {share(saving_share)} of each step.",
             remedy,
             every_s,
         )
-    return _check("checkpoint interval", verdict, f"{figure} {repeated}", remedy, every_s)
+    return _make_check("checkpoint interval", verdict, f"{figure} {repeated}", remedy, every_s)
 
 
 def _check_resume(trials: StudyContext) -> PreflightCheck:
-    found = resume.conclude_study(trials)
-    verdict: PreflightVerdict = (
-        "problem" if found["verdict"] in ("differs", "unknown") else "ok"
-    )  # a long run must not rest on an unproven resume
-    return _check(
+    findings = resume.conclude_study(trials)
+    # A long run must not rest on an unproven resume.
+    verdict: PreflightVerdict = "problem" if findings["verdict"] in ("differs", "unknown") else "ok"
+    return _make_check(
         "resume",
         verdict,
-        found["message"],
+        findings["message"],
         "Correct that, then run `keepstep study resume` for the details.",
     )
 
 
 def _check_precision(trials: StudyContext) -> PreflightCheck:
+    """Check that the job learns as well in mixed precision as in fp32, and that it uses it."""
     try:
-        found = precision.conclude_study(trials)
+        findings = precision.conclude_study(trials)
     except UnusableTrialError as error:
-        found = build_findings("unknown", str(error))
-    verdict: PreflightVerdict = (
-        "problem"
-        if found["verdict"] == "differ"
-        else "unknown"
-        if found["verdict"] == "unknown"
-        else "ok"
-    )
+        findings = build_findings("unknown", str(error))
+    verdict: PreflightVerdict = "ok"
+    if findings["verdict"] == "differ":
+        verdict = "problem"
+    elif findings["verdict"] == "unknown":
+        verdict = "unknown"
+    # The fp32 trial says so if it has found no mixed precision to turn off.
     if any(
         event.reason == EventReason.FP32_NOT_FORCED and "found no" in event.message
         for event in trials.run("fp32").events
@@ -435,27 +470,29 @@ def _check_precision(trials: StudyContext) -> PreflightCheck:
             "Try autocast with bfloat16, which is often much faster on GPUs. "
             "Then run `keepstep study precision`."
         )
-        return _check(
+        return _make_check(
             "mixed precision",
             "warning" if on_gpus else "ok",
             "KeepStep found no mixed precision in the script.",
             remedy,
         )
-    return _check(
+    return _make_check(
         "mixed precision",
         verdict,
-        found["message"],
+        findings["message"],
         "Run `keepstep study precision` for the details.",
     )
 
 
 def _check_memory(spec: JobSpec, trial: TrialResult, probe: PreflightProbe) -> PreflightCheck:
-    """Ranks of a node share what is equal on all, so only a sharded state needs the upper
-    figure.
+    """Check that the nodes have enough shared memory for the job's snapshots.
+
+    Ranks of a node share what is equal on all, so only a sharded state needs the upper figure. If
+    that does not fit, but two copies of one rank's state do, the check only warns.
     """
     name = "memory for snapshots"
-    state = trial.facts.state_bytes
-    free = probe.shared_memory_free_bytes
+    state_bytes = trial.facts.state_bytes
+    free_bytes = probe.shared_memory_free_bytes
     remedy = "Enlarge /dev/shm on the nodes, or shard the state over more nodes."
     degraded = next(
         (event for event in trial.events if event.reason == EventReason.SNAPSHOTS_DEGRADED), None
@@ -467,25 +504,24 @@ def _check_memory(spec: JobSpec, trial: TrialResult, probe: PreflightProbe) -> P
             f"{mark_source(degraded.message, degraded.source).rstrip('.')}.",
             remedy,
         )
-    if state is None or free is None:
+    if state_bytes is None or free_bytes is None:
         return PreflightCheck(
             name,
             "unknown",
             "The state was not measured.",
-            "Pass the state to `run.restore`." if state is None else NO_PROBE,
+            "Pass the state to `run.restore`." if state_bytes is None else NO_PROBE,
         )
-    most = SLOTS * state * spec.resources.processes_per_node
+    max_bytes = SLOTS * state_bytes * spec.resources.processes_per_node
     figure = (
-        f"Snapshots need up to {format_decimal_bytes(most)} of shared memory per node, "
-        f"and {format_decimal_bytes(free)} are free."
+        f"Snapshots need up to {format_decimal_bytes(max_bytes)} of shared memory per node, "
+        f"and {format_decimal_bytes(free_bytes)} are free."
     )
-    return _check(
-        name,
-        "ok" if most <= free else "warning" if 2 * state <= free else "problem",
-        figure,
-        remedy,
-        most,
-    )
+    verdict: PreflightVerdict = "problem"
+    if max_bytes <= free_bytes:
+        verdict = "ok"
+    elif 2 * state_bytes <= free_bytes:
+        verdict = "warning"
+    return _make_check(name, verdict, figure, remedy, max_bytes)
 
 
 def _advise_limit(highest: float) -> float:
@@ -494,17 +530,18 @@ def _advise_limit(highest: float) -> float:
 
 
 def _check_limits(spec: JobSpec, run: RunEstimate | None, currency: str | None) -> PreflightCheck:
-    """A limit below the estimate is a problem. One inside its range is a warning."""
+    """Show the time and cost of the full run, and check that the job's limits allow them.
+
+    A limit below the estimate is a problem. One inside its range is a warning.
+    """
     if run is None:
         return PreflightCheck("time and cost", "unknown", "There is no estimate.", NO_LENGTH)
     figure = f"{run.steps:,} steps take {run.seconds.in_words(duration)}"
     if run.cost:
         figure += f" and cost {run.cost.in_words(lambda amount: format_money(amount, currency))}"
-    figure += (
-        f" on {run.describe_hardware(currency)}."
-        if run.cost
-        else f" on {run.hardware}. The nodes have no price."
-    )
+        figure += f" on {run.describe_hardware(currency)}."
+    else:
+        figure += f" on {run.hardware}. The nodes have no price."
     verdict: PreflightVerdict = "ok"
     advice = []
     limits = (
@@ -525,21 +562,14 @@ def _check_limits(spec: JobSpec, run: RunEstimate | None, currency: str | None) 
     )
 
 
-def _step_times(trial: TrialResult) -> list[Chart]:
-    curve = trial.curve[:: 1 + len(trial.curve) // 200]
-    times = [
-        (now.step, 1000 * (now.at - before.at) / (now.step - before.step))
-        for before, now in pairwise(curve)
+def _draw_step_times(trial: TrialResult) -> list[Chart]:
+    """Return a chart of the time per step, from the times of the metric's values, if it has any."""
+    stride = 1 + len(trial.curve) // 200  # keeps at most 200 points
+    step_times_ms = [
+        (later.step, 1000 * (later.at - earlier.at) / (later.step - earlier.step))
+        for earlier, later in pairwise(trial.curve[::stride])
     ]
-    return (
-        [
-            Chart(
-                title="Time of each step",
-                x="step",
-                y="milliseconds",
-                lines=[build_line("rank 0", times)],
-            )
-        ]
-        if times
-        else []
-    )
+    if not step_times_ms:
+        return []
+    line = build_line("rank 0", step_times_ms)
+    return [Chart(title="Time of each step", x="step", y="milliseconds", lines=[line])]

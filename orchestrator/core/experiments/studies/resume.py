@@ -12,6 +12,7 @@ from keepstep.rank.reporting.fingerprints import (
     MAX_FINGERPRINTS,
     FingerprintKind,
     FingerprintLimitError,
+    ValueFingerprint,
     parse_fingerprints,
 )
 from keepstep.reasons import WARNINGS, EventReason, Reason, mark_source
@@ -40,8 +41,8 @@ ONLY_A_RISK = (
     "no global seed",
 )
 SCRIPT_FAILED = (Reason.USER_ERROR, Reason.NO_PROGRESS)
-SHOWN = 20  # paths
-LISTED = 10_000  # differences, and ignored paths, in an answer
+MAX_SHOWN = 20  # paths
+MAX_LISTED = 10_000  # differences, and ignored paths, in an answer
 
 
 @dataclass(frozen=True)
@@ -96,8 +97,9 @@ def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
 
 
 def conclude_study(trials: StudyContext) -> Findings:
+    """Return the report on whether the job resumes exactly. Raises TrialNeededError until then."""
     try:
-        answer = _answer(trials)
+        answer = _run_and_judge(trials)
     except FingerprintLimitError:
         answer = ResumeStudyResult(
             "unknown",
@@ -109,7 +111,7 @@ def conclude_study(trials: StudyContext) -> Findings:
     return build_findings(
         answer.verdict,
         answer.message,
-        tables=[build_table("State", ["path", "finding"], paths[:SHOWN])] if paths else [],
+        tables=[build_table("State", ["path", "finding"], paths[:MAX_SHOWN])] if paths else [],
         notes=[
             f"Warning {warning.reason}: {mark_source(warning.message)}"
             for warning in answer.warnings
@@ -118,56 +120,45 @@ def conclude_study(trials: StudyContext) -> Findings:
     )
 
 
-def _answer(trials: StudyContext) -> ResumeStudyResult:
-    """The first trial shows how long the script trains.
+def _run_and_judge(trials: StudyContext) -> ResumeStudyResult:
+    """Go through up to three trials, and return the answer as soon as it is clear.
 
-    The third shows how much of a difference is noise.
+    The first shows how long the script trains. The second is killed and suspended. The third is
+    undisturbed again, and shows how much of a difference is noise.
     """
-    undisturbed = _outcome(trials.run("undisturbed"))
+    undisturbed = _read_trial(trials.run("undisturbed"))
     if isinstance(undisturbed, ResumeStudyResult):
         return undisturbed
     answer = judge_undisturbed(undisturbed)
     if answer:
         return answer
-    disturbed = _outcome(
-        trials.run(
-            "disturbed", pauses=choose_pause_steps(len(undisturbed.steps), epoch_ends(undisturbed))
-        )
-    )
-    if isinstance(
-        disturbed,
-        ResumeStudyResult,
-    ):
+    pauses = choose_pause_steps(len(undisturbed.steps), epoch_ends(undisturbed))
+    disturbed = _read_trial(trials.run("disturbed", pauses=pauses))
+    if isinstance(disturbed, ResumeStudyResult):
         return disturbed
     answer = judge_traces(undisturbed, disturbed)
     if answer.verdict == "exact":
         return answer
-    repeated = _outcome(trials.run("repeated"))
-    return (
-        repeated
-        if isinstance(repeated, ResumeStudyResult)
-        else judge_traces(undisturbed, disturbed, repeated)
-    )
+    repeated = _read_trial(trials.run("repeated"))
+    if isinstance(repeated, ResumeStudyResult):
+        return repeated
+    return judge_traces(undisturbed, disturbed, repeated)
 
 
-def _outcome(trial: TrialResult) -> TrialTrace | ResumeStudyResult:
+def _read_trial(trial: TrialResult) -> TrialTrace | ResumeStudyResult:
     """Return what an ended trial recorded, or the answer if it is of no use."""
     job = trial.job
-    said = job_warnings.deduplicate_warnings(
+    warning_events = job_warnings.deduplicate_warnings(
         [event for event in trial.events if event.reason in WARNINGS]
     )
-    warnings = [TrialWarning(event.reason, event.message) for event in said]
+    warnings = [TrialWarning(event.reason, event.message) for event in warning_events]
     problem = trial.failure
     if problem is None:
         if trial.logs_truncated:
             raise FingerprintLimitError
         return read_trace(trial.logs, warnings, [event.reason for event in trial.events])
-    if (
-        job.spec.trial
-        and job.spec.trial.pauses
-        and job.generation > 0
-        and job.reason in SCRIPT_FAILED
-    ):
+    was_restarted_on_purpose = job.spec.trial and job.spec.trial.pauses and job.generation > 0
+    if was_restarted_on_purpose and job.reason in SCRIPT_FAILED:
         return ResumeStudyResult(
             "differs", f"The script fails after a restart. {problem}", warnings=warnings
         )
@@ -179,70 +170,68 @@ def read_trace(
     warnings: Iterable[TrialWarning] = (),
     events: Iterable[str] = (),
 ) -> TrialTrace:
-    """Read logs by (generation, rank).
+    """Collect the fingerprints from a trial's logs, which are by (generation, rank).
 
     Of a repeated step, the last run counts. Raises FingerprintLimitError.
     """
     states: TrialStates = {}
     first_steps: dict[int, int] = {}
-    left = MAX_FINGERPRINTS
+    fingerprints_left = MAX_FINGERPRINTS
     for (generation, rank), log in sorted(logs.items()):
-        for step, state in parse_fingerprints(log, left).items():
-            left -= max(1, len(state))
+        for step, state in parse_fingerprints(log, fingerprints_left).items():
+            fingerprints_left -= max(1, len(state))
             states[step, rank] = state
             first_steps.setdefault(generation, step)
-    return TrialTrace(
-        states,
-        tuple(step - 1 for step in list(first_steps.values())[1:]),
-        tuple(warnings),
-        frozenset(events),
-    )
+    # Each generation but the first has resumed from the step before its first one.
+    restart_steps = list(first_steps.values())[1:]
+    resumed = tuple(step - 1 for step in restart_steps)
+    return TrialTrace(states, resumed, tuple(warnings), frozenset(events))
 
 
 def epoch_ends(trace: TrialTrace) -> list[int]:
     """Return after how many of a trial's steps a saved counter of epochs has moved on."""
-    states = [trace.states.get((step, 0), {}) for step in trace.steps]
-    counters = [
-        [
-            one
-            for entry, one in state.items()
+
+    def read_counters(step: int) -> list[ValueFingerprint]:
+        state = trace.states.get((step, 0), {})  # of rank 0
+        return [
+            fingerprint
+            for entry, fingerprint in state.items()
             if entry.kind is FingerprintKind.DISCRETE and entry.path.endswith("/epoch")
         ]
-        for state in states
-    ]
-    return [number for number, (before, now) in enumerate(pairwise(counters), 2) if before != now]
+
+    changes = pairwise(map(read_counters, trace.steps))
+    # The first pair ends with the trial's second step.
+    return [count for count, (before, after) in enumerate(changes, start=2) if before != after]
 
 
 def choose_pause_steps(steps: int, ends: Sequence[int] = ()) -> tuple[int, int]:
-    """Return after how many of ``steps`` to kill and to suspend.
+    """Return after how many of ``steps`` to kill and to suspend: near 40 % and 70 % of them.
 
     Scripts go wrong in other ways at the ``ends`` of epochs than within them. So the kill prefers
     an end, and the suspend a prime.
     """
+    kill_after = _largest_prime_up_to(steps * 4 // 10)
+    suspend_after = max(kill_after + 1, _largest_prime_up_to(steps * 7 // 10))
+    early_ends = [end for end in ends if end < suspend_after - 1]
+    nearest_end = min(early_ends, key=lambda end: abs(end - kill_after), default=kill_after)
+    return nearest_end, suspend_after
 
-    def prime_up_to(limit: int) -> int:
-        return next(
-            (
-                n
-                for n in range(limit, 1, -1)
-                if all(n % divisor for divisor in range(2, int(n**0.5) + 1))
-            ),
-            1,
-        )
 
-    kill = prime_up_to(steps * 4 // 10)
-    suspend = max(kill + 1, prime_up_to(steps * 7 // 10))
-    return min(
-        (end for end in ends if end < suspend - 1), key=lambda end: abs(end - kill), default=kill
-    ), suspend
+def _largest_prime_up_to(limit: int) -> int:
+    """Return the largest prime that is at most ``limit``, or 1 if there is none."""
+    for number in range(limit, 1, -1):
+        if all(number % divisor for divisor in range(2, int(number**0.5) + 1)):
+            return number
+    return 1
 
 
 def judge_undisturbed(undisturbed: TrialTrace) -> ResumeStudyResult | None:
     """Return the answer if the undisturbed trial shows that a disturbed one is pointless."""
     steps = undisturbed.steps
-    problem = _gap(undisturbed)
+    problem = _find_fingerprint_gap(undisturbed)
     if problem:
         return ResumeStudyResult("unknown", problem, warnings=undisturbed.warnings)
+    # The fingerprints have only metrics, and no saved state.
     if all(
         entry.kind is FingerprintKind.METRIC
         for state in undisturbed.states.values()
@@ -262,39 +251,31 @@ def judge_undisturbed(undisturbed: TrialTrace) -> ResumeStudyResult | None:
     return None
 
 
-def _gap(trace: TrialTrace) -> str | None:
-    """Return which fingerprints are missing, if any."""
+def _find_fingerprint_gap(trace: TrialTrace) -> str | None:
+    """Return a message about the first missing fingerprints of a trace; None if it has all."""
     remedy = "Ranks write them to stderr. Do not redirect it to a file."
     if not trace.states:
         return f"The log of a trial has no fingerprints. {remedy}"
-    last = {rank: step for step, rank in sorted(trace.states)}
-    missing = (
-        (step, rank)
-        for rank in last
-        for step in range(trace.steps[0], last[rank])
-        if (step, rank) not in trace.states
-    )
-    return next(
-        (
-            f"The log of rank {rank} lacks the fingerprints of step {step}. {remedy}"
-            for step, rank in missing
-        ),
-        None,
-    )
+    last_step_by_rank = {rank: step for step, rank in sorted(trace.states)}
+    for rank, last_step in last_step_by_rank.items():
+        for step in range(trace.steps[0], last_step):
+            if (step, rank) not in trace.states:
+                return f"The log of rank {rank} lacks the fingerprints of step {step}. {remedy}"
+    return None
 
 
 def judge_traces(
     undisturbed: TrialTrace, disturbed: TrialTrace, repeated: TrialTrace | None = None
 ) -> ResumeStudyResult:
-    """Compare the trials.
+    """Compare a trial that was killed and suspended with an undisturbed one, and give the verdict.
 
     Without ``repeated``, a second undisturbed trial, only the verdict "exact" is final.
     """
     warnings = tuple(dict.fromkeys((*undisturbed.warnings, *disturbed.warnings)))
-    problem = _gap(disturbed) or (repeated and _gap(repeated))
+    problem = _find_fingerprint_gap(disturbed) or (repeated and _find_fingerprint_gap(repeated))
     if problem:
         return ResumeStudyResult("unknown", problem, warnings=warnings)
-    found = find_differences(
+    report = find_differences(
         ComparedRuns(
             undisturbed.states,
             (repeated or undisturbed).states,
@@ -302,34 +283,36 @@ def judge_traces(
             sorted(disturbed.resumed),
         )
     )
-    if found.first:
-        answer = _blame(found.first[:LISTED], disturbed)
+    if report.first:
+        answer = _explain_difference(report.first[:MAX_LISTED], disturbed)
     elif (
-        other := _other_length(undisturbed, disturbed, repeated or undisturbed)
-        or _lost_state(disturbed)
+        failed_check := _check_length(undisturbed, disturbed, repeated or undisturbed)
+        or _check_lost_state(disturbed)
         or _check_resumed(disturbed)
     ):
-        answer = other
-    elif found.noise is None:
-        after = (
-            f"a kill after step {disturbed.resumed[0]} and a suspend after step "
-            f"{disturbed.resumed[1]}"
-        )
+        answer = failed_check
+    elif report.noise is None:
+        killed_at, suspended_at, *_ = disturbed.resumed
+        disturbances = f"a kill after step {killed_at} and a suspend after step {suspended_at}"
         answer = ResumeStudyResult(
-            "exact", f"Training is identical up to step {disturbed.steps[-1]}, with {after}."
+            "exact", f"Training is identical up to step {disturbed.steps[-1]}, with {disturbances}."
         )
     else:
-        answer = _explain_close_match(found.noise, disturbed)
-    return replace(answer, ignored=found.ignored[:LISTED], warnings=warnings)
+        answer = _explain_close_match(report.noise, disturbed)
+    return replace(answer, ignored=report.ignored[:MAX_LISTED], warnings=warnings)
 
 
-def _blame(differences: Sequence[StateDifference], disturbed: TrialTrace) -> ResumeStudyResult:
+def _explain_difference(
+    differences: Sequence[StateDifference], disturbed: TrialTrace
+) -> ResumeStudyResult:
+    """Return the verdict "differs", with advice for the first difference, the likely cause."""
     first = differences[0]
     restart = max((step for step in disturbed.resumed if step < first.step), default=None)
-    where = f"At step {first.step}" + (
-        "" if restart is None else f", after the restart from step {restart}"
-    )
-    ranks = f" on rank {first.rank}" if any(rank for _, rank in disturbed.states) else ""
+    where = f"At step {first.step}"
+    if restart is not None:
+        where += f", after the restart from step {restart}"
+    has_several_ranks = any(rank != 0 for _, rank in disturbed.states)
+    ranks = f" on rank {first.rank}" if has_several_ranks else ""
     what = (
         "differs"
         if None in (first.found, first.expected)
@@ -364,21 +347,23 @@ def _blame(differences: Sequence[StateDifference], disturbed: TrialTrace) -> Res
     )
 
 
-def _other_length(
+def _check_length(
     undisturbed: TrialTrace, disturbed: TrialTrace, repeated: TrialTrace
 ) -> ResumeStudyResult | None:
-    expected = undisturbed.steps[-1]
-    found = disturbed.steps[-1]
-    if found != expected == repeated.steps[-1]:
+    """Return the verdict "differs" if restarts change where the training ends; else None."""
+    expected_end = undisturbed.steps[-1]
+    actual_end = disturbed.steps[-1]
+    do_undisturbed_agree = expected_end == repeated.steps[-1]
+    if actual_end != expected_end and do_undisturbed_agree:
         text = (
-            f"After the restarts, training went on to step {found}, "
-            f"but it should end at step {expected}."
+            f"After the restarts, training went on to step {actual_end}, "
+            f"but it should end at step {expected_end}."
         )
         return ResumeStudyResult(
             "differs",
             f"{text} Let the loop count with `run.steps`, and save what ends it.",
-            min(found, expected) + 1,
-            "steps",
+            step=min(actual_end, expected_end) + 1,
+            part="steps",
         )
     if any(warning.reason == EventReason.LOOP_STARTS_OVER for warning in disturbed.warnings):
         return ResumeStudyResult(
@@ -391,12 +376,14 @@ def _other_length(
 
 
 def _check_resumed(disturbed: TrialTrace) -> ResumeStudyResult | None:
+    """Return the verdict "unknown" unless the trial resumed after both its kill and its suspend."""
     if not disturbed.events >= {EventReason.DRILL_INJECTED, EventReason.RESUME_REQUESTED}:
         return ResumeStudyResult(
             "unknown",
             "The disturbed trial ended or failed before its kill or its suspend. "
             "Check its events, and try again.",
         )
+    # If it went on from before its first step, it has started over.
     if len(disturbed.resumed) < 2 or disturbed.resumed[0] < disturbed.steps[0]:
         return ResumeStudyResult(
             "unknown",
@@ -406,14 +393,18 @@ def _check_resumed(disturbed: TrialTrace) -> ResumeStudyResult | None:
     return None
 
 
-def _lost_state(disturbed: TrialTrace) -> ResumeStudyResult | None:
-    """Trust a warning that state is lost: it may be used only after training, like averaged
-    weights, or noise may hide its effect.
+def _check_lost_state(disturbed: TrialTrace) -> ResumeStudyResult | None:
+    """Return the verdict "differs" if a warning says that a restart loses state; else None.
+
+    We trust the warning even if the trials agree. That state may be used only after training, like
+    averaged weights, or noise may hide its effect.
     """
-    lost = [
-        each.message for each in disturbed.warnings if each.reason == EventReason.STATE_NOT_SAVED
+    messages = [
+        warning.message
+        for warning in disturbed.warnings
+        if warning.reason == EventReason.STATE_NOT_SAVED
     ]
-    certain = [text for text in lost if not any(words in text for words in ONLY_A_RISK)]
+    certain = [text for text in messages if not any(words in text for words in ONLY_A_RISK)]
     if certain:
         return ResumeStudyResult(
             "differs",

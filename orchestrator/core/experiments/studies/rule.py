@@ -56,20 +56,21 @@ def plan_study_trials(spec: JobSpec) -> dict[str, JobSpec]:
 def advance_study(
     job: Job, experiment: ExperimentView, moves: ExperimentDecision, may_start: bool, now: float
 ) -> None:
+    """Add a study's next moves: steer its running trial, start the next one, or conclude."""
     assert job.spec.study is not None
-    for member, own in experiment.active:
-        if own is None or own.state.final:
+    for member, trial_job in experiment.active:
+        if trial_job is None or trial_job.state.final:
             moves.members.append(replace(member, status=MemberStatus.SETTLED))
         elif member.name in experiment.trials:
             _steer_trial(experiment.trials[member.name], job.spec.study, moves, now)
-    if experiment.active or len(experiment.trials) < moves.state.started:
+    are_results_missing = len(experiment.trials) < moves.state.started  # they come from storage
+    if experiment.active or are_results_missing:
         return
+    # Try to conclude. If that needs another trial, the exception says which.
     try:
-        found = KINDS[job.spec.study.kind].conclude(
-            StudyContext(
-                job.spec, plan_study_trials(job.spec), experiment.trials, experiment.cluster
-            )
-        )
+        planned = plan_study_trials(job.spec)
+        context = StudyContext(job.spec, planned, experiment.trials, experiment.cluster)
+        findings = KINDS[job.spec.study.kind].conclude(context)
     except TrialNeededError as needed:
         if may_start:
             moves.starts.append(
@@ -78,36 +79,29 @@ def advance_study(
             moves.state = replace(moves.state, started=moves.state.started + 1, killed_at=None)
         return
     except UnusableTrialError as error:
-        found = build_findings("unknown", str(error))
-    finish_study(
-        found
-        | {
-            "data": found["data"]
-            | {f"{name}_job": trial.job.id for name, trial in experiment.trials.items()}
-        },
-        moves,
-    )
+        findings = build_findings("unknown", str(error))
+    job_ids = {f"{name}_job": trial.job.id for name, trial in experiment.trials.items()}
+    finish_study(findings | {"data": findings["data"] | job_ids}, moves)
 
 
-def finish_study(found: Findings, moves: ExperimentDecision) -> None:
-    state, reason = (
-        (JobState.FAILED, Reason.INCONCLUSIVE)
-        if found["verdict"] == "unknown"
-        else (JobState.SUCCEEDED, Reason.COMPLETED)
-    )
-    moves.findings, moves.state = (
-        found,
-        replace(moves.state, ending=ExperimentOutcome(state, reason, found["message"])),
-    )
+def finish_study(findings: Findings, moves: ExperimentDecision) -> None:
+    """End a study with these findings. It fails only if it has found no answer."""
+    if findings["verdict"] == "unknown":
+        ending = ExperimentOutcome(JobState.FAILED, Reason.INCONCLUSIVE, findings["message"])
+    else:
+        ending = ExperimentOutcome(JobState.SUCCEEDED, Reason.COMPLETED, findings["message"])
+    moves.findings = findings
+    moves.state = replace(moves.state, ending=ending)
 
 
 def _steer_trial(trial: TrialResult, study: Study, moves: ExperimentDecision, now: float) -> None:
-    """Kill a rank at the first pause of a trial.
+    """Disturb a running trial as its study has planned, and stop it once it can show no more.
 
-    At the second one, suspend and resume it. Stop it once it can show no more.
+    At its first pause, a rank is killed. At its second, it is suspended and then resumed. It is
+    stopped if it reports no steps, or has reached the study's target.
     """
     job = trial.job
-    # A probe; other trials fail instead of waiting.
+    # Only a probe can wait for a retry, because other trials fail instead. It must not wait either.
     if job.turn.retry_at is not None and job.desired is DesiredJobState.RUN:
         moves.requests[job.id] = DesiredJobState.CANCEL
     if job.spec.trial is None or job.desired is DesiredJobState.CANCEL:
@@ -139,13 +133,20 @@ def _steer_trial(trial: TrialResult, study: Study, moves: ExperimentDecision, no
         and job.desired is DesiredJobState.RUN
         and 0 <= job.generation < len(pauses)
     ):
-        paused = (job.generation, trial.first_step + pauses[job.generation], RankPhase.EVAL)
-        if {(rank.generation, rank.step, rank.phase) for rank in trial.ranks} != {paused}:
-            return
-        if job.generation:
-            moves.requests[job.id] = DesiredJobState.SUSPEND
-        elif moves.state.killed_at is None or now - moves.state.killed_at > KILL_AGAIN_S:
-            moves.kills[job.id], moves.state = (
-                trial.ranks[-1].rank,
-                replace(moves.state, killed_at=now),
-            )
+        # Each disturbance starts a new generation, so that is also the number of the next pause.
+        _disturb_at_pause(trial, pauses[job.generation], moves, now)
+
+
+def _disturb_at_pause(
+    trial: TrialResult, after_steps: int, moves: ExperimentDecision, now: float
+) -> None:
+    """Once all ranks wait at this pause, kill the last one. After a restart, suspend instead."""
+    job = trial.job
+    at_pause = (job.generation, trial.first_step + after_steps, RankPhase.EVAL)
+    if {(rank.generation, rank.step, rank.phase) for rank in trial.ranks} != {at_pause}:
+        return
+    if job.generation > 0:
+        moves.requests[job.id] = DesiredJobState.SUSPEND
+    elif moves.state.killed_at is None or now - moves.state.killed_at > KILL_AGAIN_S:
+        moves.kills[job.id] = trial.ranks[-1].rank
+        moves.state = replace(moves.state, killed_at=now)

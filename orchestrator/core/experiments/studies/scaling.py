@@ -6,13 +6,13 @@ by the ratio of the nodes.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
 from keepstep.common.formatting.units import format_money, format_number
-from keepstep.schemas import Chart, Findings, Line
+from keepstep.schemas import Chart, Findings, Line, Table
 from orchestrator.core.experiments.findings import (
     build_findings,
     build_line,
@@ -45,9 +45,8 @@ from orchestrator.core.spec.changes import with_changes
 from orchestrator.core.spec.experiments import Study
 from orchestrator.core.spec.job_spec import JobSpec
 
-# Efficiencies.
-WORTH = 0.7
-POOR = 0.5
+GOOD_EFFICIENCY = 0.7  # a larger size must reach this to be recommended
+POOR_EFFICIENCY = 0.5  # below this, the report names the cause
 CAUSES = {
     "communication": "Use a faster network or a larger batch per rank, or accumulate gradients",
     "data": (
@@ -78,12 +77,9 @@ class ScalingPoint:
         return MedianRange.of([self.batch / each.step_s for each in self.timings])
 
     def part(self, name: str) -> float:
-        """Return the node seconds that a part of the step takes per sample."""
-        return (
-            float(median(getattr(each.parts, name) for each in self.timings))
-            * self.nodes
-            / self.batch
-        )
+        """Return the node seconds per sample of the part ``name`` of a ``MeanStep``."""
+        part_s = float(median(getattr(timing.parts, name) for timing in self.timings))
+        return part_s * self.nodes / self.batch
 
 
 def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
@@ -103,64 +99,89 @@ def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
 
 
 def conclude_study(trials: StudyContext) -> Findings:
-    by_nodes, failed = _run(trials)
-    counts = [own[0].facts.global_batch for own in by_nodes.values()]
-    grows, how = _batch(counts, trials.study)
-    sizes = [
-        ScalingPoint(
-            nodes,
-            [*map(measure_timing, own)],
-            (count if all(counts) else 0) or (nodes if grows else 1),
-        )
-        for (nodes, own), count in zip(by_nodes.items(), counts, strict=True)
-    ]
-    steps = total_steps(trials.spec, trials.study, by_nodes[sizes[0].nodes][0].first_step)
-    given = trials.spec.resources.nodes
-    nearest = min(sizes, key=lambda size: abs(size.nodes - given))
+    """Compare the job's speed and cost at each size, and return the report.
+
+    Raises TrialNeededError while a trial is missing, and UnusableTrialError if there is no answer.
+    """
+    trials_by_nodes, failures = _run_trials(trials)
+    batches = [results[0].facts.global_batch for results in trials_by_nodes.values()]
+    are_batches_known = all(batches)
+    batch_grows, batch_text = _detect_batch_growth(batches, trials.study)
+    sizes = []
+    for (nodes, results), batch in zip(trials_by_nodes.items(), batches, strict=True):
+        if not batch or not are_batches_known:
+            batch = nodes if batch_grows else 1  # only the ratio between the sizes matters
+        sizes.append(ScalingPoint(nodes, [measure_timing(trial) for trial in results], batch))
+    smallest = sizes[0]
+    steps = total_steps(trials.spec, trials.study, trials_by_nodes[smallest.nodes][0].first_step)
     runs: dict[int, RunEstimate] = {}
     if steps is not None:
-        samples = steps * nearest.batch * (given / nearest.nodes if grows else 1)
-        for size in sizes:
-            own = by_nodes[size.nodes]
-            runs[size.nodes] = estimate_run(
-                trials.spec, own, [samples / size.batch] * len(own), trials.cluster
-            )
-    rows = [_row(size, sizes[0], runs.get(size.nodes), known=all(counts)) for size in sizes]
-    chosen = rows[0]
-    for row in rows[1:]:
-        if row["efficiency"] >= WORTH and row["throughput_low"] > chosen["throughput_high"]:
-            chosen = row
-    unit = "samples/s" if all(counts) else f"steps/s{' x nodes' * grows}"
-    notes = [
-        how.partition(". ")[2],
-        *failed,
-        *_method(trials, steps, given, grows),
-        _note_missing_prices(rows),
+        runs = _estimate_runs(trials, trials_by_nodes, sizes, steps, batch_grows)
+    rows = [_build_row(size, smallest, runs.get(size.nodes), are_batches_known) for size in sizes]
+    recommended = _recommend_size(rows)
+    unit = "samples/s"
+    if not are_batches_known:
+        unit = "steps/s x nodes" if batch_grows else "steps/s"
+    # The first sentence about the batch goes into the message, and the rest into the notes.
+    batch_fact, _, batch_risk = batch_text.partition(". ")
+    sentences = [
+        _write_advice(recommended, rows[0], trials.cluster.currency),
+        *_note_poor_efficiency(rows),
+        batch_fact.rstrip(".") + ".",
+        *failures,
     ]
-    data = {
-        "recommended_nodes": chosen["nodes"],
-        "batch": "grows" if grows else "fixed",
-        "throughput_unit": unit,
-        "sizes": rows,
-    }
+    method = _describe_method(trials, steps, trials.spec.resources.nodes, batch_grows)
+    notes = [batch_risk, *failures, *method, _note_missing_prices(rows)]
+    scales = not failures and all(row["efficiency"] >= POOR_EFFICIENCY for row in rows)
     return build_findings(
-        "scales" if all(row["efficiency"] >= POOR for row in rows) and not failed else "limited",
-        " ".join(
-            [
-                _advice(chosen, rows[0], trials.cluster.currency),
-                *_note_poor_efficiency(rows),
-                how.partition(". ")[0].rstrip(".") + ".",
-                *failed,
-            ]
-        ),
-        tables=[_table(rows, chosen, unit, trials.cluster.currency)],
-        charts=_charts(rows, trials.cluster.currency),
-        notes=[*filter(None, notes)],
-        data=data,
+        "scales" if scales else "limited",
+        " ".join(sentences),
+        tables=[_build_size_table(rows, recommended, unit, trials.cluster.currency)],
+        charts=_draw_charts(rows, trials.cluster.currency),
+        notes=[note for note in notes if note],
+        data={
+            "recommended_nodes": recommended["nodes"],
+            "batch": "grows" if batch_grows else "fixed",
+            "throughput_unit": unit,
+            "sizes": rows,
+        },
     )
 
 
-def _run(trials: StudyContext) -> tuple[dict[int, list[TrialResult]], list[str]]:
+def _estimate_runs(
+    trials: StudyContext,
+    trials_by_nodes: Mapping[int, Sequence[TrialResult]],
+    sizes: Sequence[ScalingPoint],
+    steps: int,
+    batch_grows: bool,
+) -> dict[int, RunEstimate]:
+    """Project the full run for each number of nodes.
+
+    All train on as many samples as the job would in ``steps`` steps on the nodes in its spec.
+    """
+    spec_nodes = trials.spec.resources.nodes
+    # No trial may have run at that size, so scale the batch of the nearest one.
+    nearest = min(sizes, key=lambda size: abs(size.nodes - spec_nodes))
+    samples = steps * nearest.batch * (spec_nodes / nearest.nodes if batch_grows else 1)
+    runs = {}
+    for size in sizes:
+        results = trials_by_nodes[size.nodes]
+        steps_per_trial = [samples / size.batch] * len(results)
+        runs[size.nodes] = estimate_run(trials.spec, results, steps_per_trial, trials.cluster)
+    return runs
+
+
+def _recommend_size(rows: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Return the row of the largest size that is efficient and clearly faster, or the smallest."""
+    recommended, *larger = rows
+    for row in larger:
+        is_clearly_faster = row["throughput_low"] > recommended["throughput_high"]
+        if row["efficiency"] >= GOOD_EFFICIENCY and is_clearly_faster:
+            recommended = row
+    return recommended
+
+
+def _run_trials(trials: StudyContext) -> tuple[dict[int, list[TrialResult]], list[str]]:
     """Return the trials by size, and why sizes are missing.
 
     A size that fails once, for example for lack of memory, does not run again.
@@ -172,36 +193,36 @@ def _run(trials: StudyContext) -> tuple[dict[int, list[TrialResult]], list[str]]
         if nodes not in failed:
             try:
                 trial = trials.run(name)
-                measure_timing(trial)
+                measure_timing(trial)  # only to check that it can
                 by_nodes.setdefault(nodes, []).append(trial)
             except UnusableTrialError as error:
                 failed[nodes] = f"With {format_quantity(nodes, 'node')}: {error}"
-        if len({*trials.study.nodes} - (failed.keys() - by_nodes.keys())) < 2:
+        sizes_without_result = failed.keys() - by_nodes.keys()
+        if len(set(trials.study.nodes) - sizes_without_result) < 2:  # nothing is left to compare
             raise UnusableTrialError(next(iter(failed.values())))
     return dict(sorted(by_nodes.items())), [*failed.values()]
 
 
-def _batch(counts: Sequence[int | None], study: Study) -> tuple[bool, str]:
-    """Return whether the global batch grows with the nodes, and how we know."""
+def _detect_batch_growth(batches: Sequence[int | None], study: Study) -> tuple[bool, str]:
+    """Return whether the global batch grows with the nodes, and a text on how we know.
+
+    ``batches``: the global batch of each size, the smallest first; None where it is unknown.
+    """
     risk = "A larger batch may need another learning rate, and more samples for the same result."
-    if all(counts) and len(set(counts)) == 1:
-        return False, f"The global batch stayed fixed at {counts[0]:,} samples."
-    if all(counts):
+    if all(batches) and len(set(batches)) == 1:
+        return False, f"The global batch stayed fixed at {batches[0]:,} samples."
+    if all(batches):
         return (
             True,
             (
-                f"The global batch grew with the nodes, from {counts[0]:,} to {counts[-1]:,} "
+                f"The global batch grew with the nodes, from {batches[0]:,} to {batches[-1]:,} "
                 f"samples. {risk}"
             ),
         )
+    if study.batch == "grows":
+        return True, f"You said that the global batch grows. {risk}"
     if study.batch is not None:
-        return (
-            study.batch == "grows",
-            (
-                "You said that the global batch "
-                f"{f'grows. {risk}' if study.batch == 'grows' else 'is fixed.'}"
-            ),
-        )
+        return False, "You said that the global batch is fixed."
     return (
         True,
         (
@@ -211,50 +232,55 @@ def _batch(counts: Sequence[int | None], study: Study) -> tuple[bool, str]:
     )
 
 
-def _row(
-    size: ScalingPoint, base: ScalingPoint, run: RunEstimate | None, known: bool
+def _build_row(
+    size: ScalingPoint, base: ScalingPoint, run: RunEstimate | None, is_batch_known: bool
 ) -> dict[str, Any]:
+    """Return the figures of one size, relative to the smallest size ``base``.
+
+    ``run``: its projected full run; None if the length of that is unknown.
+    """
     throughput = size.throughput
     speedup = throughput.times(1 / base.throughput.value)
     efficiency = speedup.times(base.nodes / size.nodes)
-    spreads = {"throughput": throughput, "speedup": speedup, "efficiency": efficiency}
+    ranges = {"throughput": throughput, "speedup": speedup, "efficiency": efficiency}
     return flatten_row(
         {
             "nodes": size.nodes,
-            "global_batch": round(size.batch) if known else None,
+            "global_batch": round(size.batch) if is_batch_known else None,
             "steps": run and run.steps,
             "seconds": run and run.seconds,
             "cost": run and run.cost,
-            "step_seconds": median(each.step_s for each in size.timings),
-            "start_seconds": median(each.start_s for each in size.timings),
-            "communication": known_mean([each.communication for each in size.timings]),
-            "data_wait": known_mean([each.data_wait for each in size.timings]),
-            "cause": _cause(size, base) if efficiency.value < POOR else None,
-            **spreads,
+            "step_seconds": median(timing.step_s for timing in size.timings),
+            "start_seconds": median(timing.start_s for timing in size.timings),
+            "communication": known_mean([timing.communication for timing in size.timings]),
+            "data_wait": known_mean([timing.data_wait for timing in size.timings]),
+            "cause": _find_cause(size, base) if efficiency.value < POOR_EFFICIENCY else None,
+            **ranges,
         }
     )
 
 
-def _cause(size: ScalingPoint, base: ScalingPoint) -> str:
-    """Return the part of a step whose time per sample has grown most. "unknown": it is one that
-    KeepStep cannot tell from computing.
+def _find_cause(size: ScalingPoint, base: ScalingPoint) -> str:
+    """Return the part of a step whose time per sample has grown most since the size ``base``.
+
+    It is "unknown" if that seems to be computing, but may be a wait that KeepStep cannot measure.
     """
-    parts = {
+    field_by_cause = {
         "communication": "communication",
         "data": "data_wait",
         "checkpoint": "checkpoint",
         "compute": "compute",
     }
-    cause = max(parts, key=lambda name: size.part(parts[name]) - base.part(parts[name]))
-    return (
-        "unknown"
-        if cause == "compute"
-        and any(None in (each.communication, each.data_wait) for each in size.timings)
-        else cause
+    cause = max(
+        field_by_cause,
+        key=lambda name: size.part(field_by_cause[name]) - base.part(field_by_cause[name]),
     )
+    has_hidden_waits = any(None in (one.communication, one.data_wait) for one in size.timings)
+    return "unknown" if cause == "compute" and has_hidden_waits else cause
 
 
-def _advice(row: dict[str, Any], base: dict[str, Any], currency: str | None) -> str:
+def _write_advice(row: dict[str, Any], base: dict[str, Any], currency: str | None) -> str:
+    """Recommend the size in ``row``, and compare it with the smallest size ``base``."""
     price = "" if row["cost"] is None else f" and costs {format_money(row['cost'], currency)}"
     full_run = (
         "" if row["seconds"] is None else f": the full run takes {duration(row['seconds'])}{price}"
@@ -262,13 +288,15 @@ def _advice(row: dict[str, Any], base: dict[str, Any], currency: str | None) -> 
     text = f"Use {format_quantity(row['nodes'], 'node')}{full_run}."
     if row is base:
         return (
-            f"{text} No larger size is clearly faster at an efficiency of {share(WORTH)} or more."
+            f"{text} No larger size is clearly faster "
+            f"at an efficiency of {share(GOOD_EFFICIENCY)} or more."
         )
     text += f" It trains {format_number(row['speedup'])} times as fast as {base['nodes']}"
     return f"{text}, at an efficiency of {share(row['efficiency'])}."
 
 
 def _note_poor_efficiency(rows: Sequence[dict[str, Any]]) -> list[str]:
+    """Return a list with the note on the smallest size that scales poorly; empty if none does."""
     row = next((row for row in rows if row["cause"]), None)
     if row is None:
         return []
@@ -281,22 +309,22 @@ def _note_poor_efficiency(rows: Sequence[dict[str, Any]]) -> list[str]:
                 "`keepstep usage JOB` of a trial says how to change that."
             )
         ]
-    taken = {"communication": row["communication"], "data": row["data_wait"]}.get(row["cause"])
-    return [
-        (
-            f"{text} The cause is "
-            f"{row['cause']}{f', which takes {share(taken)} of each step' if taken else ''}. "
-            f"{CAUSES[row['cause']]}."
-        )
-    ]
+    step_share = {"communication": row["communication"], "data": row["data_wait"]}.get(row["cause"])
+    extent = f", which takes {share(step_share)} of each step" if step_share else ""
+    return [f"{text} The cause is {row['cause']}{extent}. {CAUSES[row['cause']]}."]
 
 
-def _method(trials: StudyContext, steps: int | None, given: int, grows: bool) -> list[str]:
-    same = f" on {format_quantity(given, 'node')}. Other sizes train on as many samples" * grows
+def _describe_method(
+    trials: StudyContext, steps: int | None, spec_nodes: int, batch_grows: bool
+) -> list[str]:
+    """Return the notes on how the figures came about. ``steps``: of the full run, if known."""
+    detail = ""
+    if batch_grows:
+        detail = f" on {format_quantity(spec_nodes, 'node')}. Other sizes train on as many samples"
     full_run = (
         [NO_LENGTH]
         if steps is None
-        else [f"The full run is {steps:,} steps{same}.", METHOD, trials.cluster.note]
+        else [f"The full run is {steps:,} steps{detail}.", METHOD, trials.cluster.note]
     )
     return [
         (
@@ -306,38 +334,39 @@ def _method(trials: StudyContext, steps: int | None, given: int, grows: bool) ->
         *full_run,
         (
             "KeepStep recommends the largest size that is clearly faster, "
-            f"at an efficiency of {share(WORTH)} or more."
+            f"at an efficiency of {share(GOOD_EFFICIENCY)} or more."
         ),
     ]
 
 
 def _note_missing_prices(rows: Sequence[dict[str, Any]]) -> str:
-    return "The server has no price for these nodes, so costs are missing." * any(
-        row["seconds"] and row["cost"] is None for row in rows
-    )
+    """Return a note if a size has a projected time but no cost; else an empty text."""
+    if any(row["seconds"] and row["cost"] is None for row in rows):
+        return "The server has no price for these nodes, so costs are missing."
+    return ""
 
 
-def _table(
-    rows: Sequence[dict[str, Any]], chosen: dict[str, Any], unit: str, currency: str | None
-) -> Any:
-    def ranged(row: dict[str, Any], name: str, text: Any) -> str | None:
-        return (
-            None
-            if row[name] is None
-            else MedianRange(row[name], row[f"{name}_low"], row[f"{name}_high"]).in_words(text)
-        )
+def _build_size_table(
+    rows: Sequence[dict[str, Any]], recommended: dict[str, Any], unit: str, currency: str | None
+) -> Table:
+    """Build the table with one line per size. ``unit``: of the throughput."""
 
-    formats = {
-        "throughput": format_number,
-        "speedup": format_number,
-        "efficiency": share,
-        "seconds": duration,
-        "cost": lambda v: format_money(v, currency),
-    }
+    def format_range(
+        row: dict[str, Any], name: str, format_value: Callable[[float], str | None]
+    ) -> str | None:
+        if row[name] is None:
+            return None
+        figure = MedianRange(row[name], row[f"{name}_low"], row[f"{name}_high"])
+        return figure.in_words(format_value)
+
     cells = [
         [
-            f"{row['nodes']}{' (recommended)' * (row is chosen)}",
-            *(ranged(row, *pair) for pair in formats.items()),
+            f"{row['nodes']} (recommended)" if row is recommended else str(row["nodes"]),
+            format_range(row, "throughput", format_number),
+            format_range(row, "speedup", format_number),
+            format_range(row, "efficiency", share),
+            format_range(row, "seconds", duration),
+            format_range(row, "cost", lambda amount: format_money(amount, currency)),
             row["cause"],
         ]
         for row in rows
@@ -349,34 +378,28 @@ def _table(
     )
 
 
-def _charts(rows: Sequence[dict[str, Any]], currency: str | None) -> list[Chart]:
-    def measured(name: str, factor: float = 1.0) -> Line:
-        points = [
-            (row["nodes"], *(factor * row[f"{name}{end}"] for end in ("", "_low", "_high")))
-            for row in rows
-        ]
-        return Line(
-            name="measured" if name == "speedup" else "projected", points=points, guide=False
-        )
+def _draw_charts(rows: Sequence[dict[str, Any]], currency: str | None) -> list[Chart]:
+    """Return charts by the number of nodes: the speed-up, and time and cost if they are known."""
 
-    ideal = build_line(
-        "ideal", ((row["nodes"], row["nodes"] / rows[0]["nodes"]) for row in rows), guide=True
-    )
-    speedup = Chart(title="Speed-up", x="nodes", y="speed-up", lines=[measured("speedup"), ideal])
-    if rows[0]["seconds"] is None:
-        return [speedup]
-    unit, length = ("hours", HOUR) if rows[0]["seconds"] >= 2 * HOUR else ("minutes", 60.0)
-    charts = [
-        speedup,
-        Chart(title="Time to finish", x="nodes", y=unit, lines=[measured("seconds", 1 / length)]),
-    ]
-    return (
-        charts
-        if _note_missing_prices(rows)
-        else [
-            *charts,
-            Chart(
-                title="Cost of the full run", x="nodes", y=currency or "", lines=[measured("cost")]
-            ),
-        ]
-    )
+    def build_range_line(label: str, name: str, factor: float = 1.0) -> Line:
+        """Return the figure ``name`` of each size, with its lowest and highest value."""
+        keys = (name, f"{name}_low", f"{name}_high")
+        points = [(row["nodes"], *(factor * row[key] for key in keys)) for row in rows]
+        return Line(name=label, points=points, guide=False)
+
+    smallest = rows[0]
+    ideal_points = [(row["nodes"], row["nodes"] / smallest["nodes"]) for row in rows]
+    ideal = build_line("ideal", ideal_points, guide=True)
+    speedup = build_range_line("measured", "speedup")
+    charts = [Chart(title="Speed-up", x="nodes", y="speed-up", lines=[speedup, ideal])]
+    if smallest["seconds"] is None:
+        return charts
+    unit, unit_s = ("hours", HOUR) if smallest["seconds"] >= 2 * HOUR else ("minutes", 60.0)
+    times = build_range_line("projected", "seconds", factor=1 / unit_s)
+    charts.append(Chart(title="Time to finish", x="nodes", y=unit, lines=[times]))
+    if not _note_missing_prices(rows):
+        costs = build_range_line("projected", "cost")
+        charts.append(
+            Chart(title="Cost of the full run", x="nodes", y=currency or "", lines=[costs])
+        )
+    return charts

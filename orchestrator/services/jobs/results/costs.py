@@ -41,16 +41,16 @@ from orchestrator.principal import Principal, ScopedService
 from workers.contract.messages import Incident
 from workers.contract.timesheet import Bucket
 
-SLOW_S = 0.1  # a sum over all jobs that takes longer is reused
+SLOW_SUM_S = 0.1  # a sum over all jobs that takes longer is reused
 REUSE_S = 300.0
 # The kind of waste that each bottleneck causes.
-WASTE_OF = {
+WASTE_BY_BOTTLENECK = {
     BottleneckKind.DATA: "data_wait",
     BottleneckKind.COMMUNICATION: "communication",
     BottleneckKind.SLOW_RANK: "communication",
     BottleneckKind.CHECKPOINT: "checkpoint",
 }
-OF_MEMBERS = BottleneckVerdict(
+SET_VERDICT = BottleneckVerdict(
     BottleneckKind.UNKNOWN, "Only members have steps.", "Run `keepstep usage MEMBER`."
 )
 PricedEntries = list[tuple[LedgerEntry, HourlyRate]]
@@ -69,11 +69,9 @@ class JobLedger:
 
     @property
     def explained(self) -> bool:
-        """Whether the verdict on the steps' speed is about the largest waste, or no waste is
-        notable.
-        """
+        """Whether the bottleneck of the steps explains the largest waste, or none is notable."""
         waste = self.totals.largest_waste
-        return waste is None or waste.kind == WASTE_OF.get(self.verdict.kind)
+        return waste is None or waste.kind == WASTE_BY_BOTTLENECK.get(self.verdict.kind)
 
     @property
     def largest_waste(self) -> WasteFinding | None:
@@ -114,45 +112,44 @@ class CostService(ScopedService):
         self._store = store
         self._clock = clock
         self.currency = currency if prices else None
-        self._changes = sorted({price.valid_from.timestamp() for price in prices})
+        self._price_change_times = sorted({price.valid_from.timestamp() for price in prices})
         self._rate = lru_cache(maxsize=1000)(partial(compute_rate, prices))
-        # With the time until which it is reused.
-        self._overall: dict[Principal, tuple[float, LedgerTotals]] = {}
+        # By principal: until when their sum over all jobs is reused, and that sum.
+        self._overall_cache: dict[Principal, tuple[float, LedgerTotals]] = {}
 
     def ledger(self, job: Job) -> JobLedger:
+        """Return where the time and money of a job or set went, and what limits its speed."""
         if job.set_state is not None:
             verdict = (
                 find_bottleneck(self._store.last_timed_attempt(job.results_id), job.spec)
                 if job.set_state.best
-                else OF_MEMBERS
+                else SET_VERDICT
             )
+            totals = self.sum(LedgerQuery(set_ids=[job.id]))
             return JobLedger(
-                job, self.sum(LedgerQuery(set_ids=[job.id])), [], WaitTimes(), verdict, None
+                job, totals, attempts=[], waits=WaitTimes(), verdict=verdict, newest=None
             )
-        priced = self._priced(LedgerQuery("attempt", job_ids=[job.id]))
+        priced = self._read_priced_entries(LedgerQuery("attempt", job_ids=[job.id]))
         attempts = self._store.attempts(job.id, brief=True)
-        groups = _group_by_key(priced)
+        entries_by_attempt = _group_by_key(priced)
         newest = self._store.attempt(job.id, attempts[-1].number) if attempts else None
         waits = waits_until(job, newest, self._clock.now())
-        trained = newest
+        # The verdict needs step times, which the newest attempt may lack.
+        timed_attempt = newest
         if newest is not None and not any(rank.recent_times for rank in newest.ranks):
-            trained = self._store.last_timed_attempt(job.id) or newest
+            timed_attempt = self._store.last_timed_attempt(job.id) or newest
         totals = sum_entries(priced)
-        verdict = advise_on_speed(find_bottleneck(trained, job.spec), job, totals)
-        return JobLedger(
-            job,
-            totals,
-            [(a, sum_entries(groups[a.number])) for a in attempts],
-            waits,
-            verdict,
-            newest,
-        )
+        verdict = advise_on_speed(find_bottleneck(timed_attempt, job.spec), job, totals)
+        attempt_totals = [
+            (attempt, sum_entries(entries_by_attempt[attempt.number])) for attempt in attempts
+        ]
+        return JobLedger(job, totals, attempt_totals, waits, verdict, newest)
 
     def sum_by_job(self, job_ids: Collection[str]) -> dict[str, LedgerTotals]:
         """Return the totals of several jobs or sets."""
         groups = _group_by_key(
-            self._priced(LedgerQuery("member", job_ids=job_ids))
-            + self._priced(LedgerQuery("job", set_ids=job_ids))
+            self._read_priced_entries(LedgerQuery("member", job_ids=job_ids))
+            + self._read_priced_entries(LedgerQuery("job", set_ids=job_ids))
         )
         return {job_id: sum_entries(groups[job_id]) for job_id in job_ids}
 
@@ -163,7 +160,7 @@ class CostService(ScopedService):
 
         ``only_limited``: spend no queries on jobs without a limit.
         """
-        found = {job.id: CostForecast() for job in jobs}
+        forecasts = {job.id: CostForecast() for job in jobs}
         jobs = [
             job
             for job in jobs
@@ -177,42 +174,45 @@ class CostService(ScopedService):
                 if job.cost_limit or job.member_of in owners or _project_key(job.project) in owners
             ]
         if not jobs or self.currency is None:
-            return found
+            return forecasts
         now = self._clock.now()
         totals = self.sum_by_job([job.id for job in jobs])
         unbooked = self._measure_unbooked([*jobs, *owners.values()], now)
-        shared = {
+        shared_allowances = {
             key: self._measure_allowance(owner, unbooked.get(key), now)
             for key, owner in owners.items()
         }
         for job in jobs:
-            own = _add_booked(totals[job.id], unbooked.get(job.id))
+            spending = _add_booked(totals[job.id], unbooked.get(job.id))
             allowances = [
-                shared[key] for key in (job.member_of, _project_key(job.project)) if key in shared
+                shared_allowances[key]
+                for key in (job.member_of, _project_key(job.project))
+                if key in shared_allowances
             ]
-            found[job.id] = forecast_cost(job, own, allowances, self.currency, now)
-        return found
+            forecasts[job.id] = forecast_cost(job, spending, allowances, self.currency, now)
+        return forecasts
 
     def _measure_unbooked(
         self, owners: Sequence[Job | Project], now: float
     ) -> dict[str, CurrentSpending]:
-        """Return by job, set and project what running attempts have spent beyond the ledger, and
-        their lasting rate.
+        """Return what running attempts have spent beyond the ledger, by job, set and project.
+
+        The hourly rate leaves out nodes that are held only for a recovery or a move.
         """
-        ids = [owner.id for owner in owners if isinstance(owner, Job)]
+        job_ids = [owner.id for owner in owners if isinstance(owner, Job)]
         projects = [owner.name for owner in owners if isinstance(owner, Project)]
-        found: dict[str, CurrentSpending] = {}
-        for attempt, member_of, project in self._store.ledger.holding_attempts(ids, projects):
+        spending: dict[str, CurrentSpending] = {}
+        for attempt, member_of, project in self._store.ledger.holding_attempts(job_ids, projects):
             shares = attempt.meter.open[-1].shares if attempt.meter else ()
-            lasting = tuple(
+            lasting_shares = tuple(
                 share for share in shares if share.booked_as not in (Bucket.RECOVERY, Bucket.MOVING)
             )
-            hourly = self.rate(lasting, now).hourly or 0.0
+            hourly = self.rate(lasting_shares, now).hourly or 0.0
             spent = hourly * unposted_s(attempt, now) / HOUR
             for key in (attempt.job_id, member_of, _project_key(project)):
-                before = found.get(key, CurrentSpending(0.0))
-                found[key] = CurrentSpending(before.spent + spent, before.hourly + hourly)
-        return found
+                before = spending.get(key, CurrentSpending(0.0))
+                spending[key] = CurrentSpending(before.spent + spent, before.hourly + hourly)
+        return spending
 
     def _find_limited_owners(self, jobs: Sequence[Job]) -> dict[str, Job | Project]:
         """Return the sets and projects of ``jobs`` that have a cost limit."""
@@ -228,6 +228,7 @@ class CostService(ScopedService):
     def _measure_allowance(
         self, owner: Job | Project, unbooked: CurrentSpending | None, now: float
     ) -> CostAllowance:
+        """Return the cost limit of a set or project, with what counts toward it so far."""
         assert owner.cost_limit is not None
         limit = owner.cost_limit.in_month(now) if isinstance(owner, Project) else owner.cost_limit
         return CostAllowance(
@@ -245,13 +246,13 @@ class CostService(ScopedService):
             )
 
     def sum(self, selection: LedgerQuery) -> LedgerTotals:
-        return sum_entries(self._priced(selection))
+        return sum_entries(self._read_priced_entries(selection))
 
     def gpu_types(self, job_id: str) -> frozenset[str]:
         """Return the known types of the GPUs that a job has held."""
         shares = (
             share
-            for entry, _ in self._priced(LedgerQuery(job_ids=[job_id]))
+            for entry, _ in self._read_priced_entries(LedgerQuery(job_ids=[job_id]))
             for share in entry.shares
             if share.gpus
         )
@@ -259,7 +260,10 @@ class CostService(ScopedService):
 
     def rate(self, shares: tuple[HardwareShare, ...], at: float) -> HourlyRate:
         """Return the price of an hour at ``at`` (Unix seconds)."""
-        return self._rate(shares, [float("-inf"), *self._changes][bisect_right(self._changes, at)])
+        # Ask for the time at which the prices last changed, so that the cache has few keys.
+        changes_before = bisect_right(self._price_change_times, at)
+        valid_since = [float("-inf"), *self._price_change_times][changes_before]
+        return self._rate(shares, valid_since)
 
     def sum_by_incident(
         self, job_id: str, incidents: Sequence[Incident], first: int = 0
@@ -268,12 +272,13 @@ class CostService(ScopedService):
 
         ``incidents``: all of the job, oldest first.
         """
-        periods = self._priced(
+        periods = self._read_priced_entries(
             LedgerQuery("period", earliest_cost_at(incidents, first), job_ids=[job_id])
         )
         return divide_failures(periods, incidents)[first:]
 
     def of_incident(self, incident: Incident) -> LedgerTotals:
+        """Return the time and money that one incident has cost its job."""
         incidents = self._store.brief_incidents(incident.job_id)
         keys = [other.key for other in incidents]
         if incident.key not in keys:  # its job has just been deleted
@@ -283,27 +288,19 @@ class CostService(ScopedService):
     def usage(
         self, group_by: str, since: float | None = None, until: float | None = None
     ) -> tuple[list[UsageSubtotal], LedgerTotals]:
-        """Return the groups and their sum, including deleted jobs.
+        """Return the usage of each group, such as each job or day, and the sum of all.
 
-        Days come in order, other groups with the most expensive first.
+        Deleted jobs count too. Days come in order, other groups with the most expensive first.
         """
-        priced = self._priced(LedgerQuery(group_by, since, until))
-        groups = [
-            UsageSubtotal(
-                _key_text(key),
-                members[0][0].name if group_by == "job" else None,
-                sum_entries(members),
-            )
-            for key, members in _group_by_key(priced).items()
-        ]
+        priced = self._read_priced_entries(LedgerQuery(group_by, since, until))
+        groups = []
+        for key, entries in _group_by_key(priced).items():
+            first_entry, _ = entries[0]
+            name = first_entry.name if group_by == "job" else None
+            groups.append(UsageSubtotal(_format_key(key), name, sum_entries(entries)))
         groups.sort(key=lambda group: group.key or "")
         if group_by != "day":
-            groups.sort(
-                key=lambda g: [
-                    -sum(amounts.values())
-                    for amounts in (g.totals.costs, g.totals.gpu_hours, g.totals.cpu_hours)
-                ]
-            )
+            groups.sort(key=_rank_by_expense)
         return groups, sum_entries(priced)
 
     def idle(self, since: float | None = None, until: float | None = None) -> IdleGpuReport | None:
@@ -315,42 +312,44 @@ class CostService(ScopedService):
             return None
         now = self._clock.now()
         days = defaultdict[str, list[tuple[GpuCapacity, HourlyRate]]](list)
-        start = (self._store.capacity.first_record() or now) if since is None else since
+        start = since
+        if start is None:
+            start = self._store.capacity.first_record() or now
         end = now if until is None else min(until, now)
-        for at, labels, seconds in self._store.capacity.sums(start, end, self._changes):
-            valid_since = max(
-                (change for change in self._changes if change <= at), default=float("-inf")
-            )
-            days[_key_text(at) or ""].append(
-                (seconds, self._rate((HardwareShare(1, 0, labels),), valid_since))
-            )
-        whole = sum_idle_time(pair for pairs in days.values() for pair in pairs)
+        for at, labels, capacity in self._store.capacity.sums(start, end, self._price_change_times):
+            one_gpu = HardwareShare(gpus=1, cpus=0, labels=labels)
+            day = _format_key(at) or ""
+            days[day].append((capacity, self.rate((one_gpu,), at)))
+        total = sum_idle_time(pair for pairs in days.values() for pair in pairs)
+        unwatched_s = max(0.0, end - start - total.watched_s)
         return IdleGpuReport(
-            whole,
-            max(0.0, end - start - whole.watched_s),
+            total,
+            unwatched_s,
             {day: sum_idle_time(pairs) for day, pairs in days.items()},
         )
 
     def overall(self) -> LedgerTotals:
         """Return the sum over all jobs ever. With a long history, it may be ``REUSE_S`` old."""
         began = self._clock.now()
-        (until, totals) = self._overall.get(self.principal, (0.0, LedgerTotals()))
-        if began >= until:
-            totals = sum_entries(self._priced(LedgerQuery()))
-            self._overall[self.principal] = (
-                began + REUSE_S if self._clock.now() - began > SLOW_S else 0.0,
-                totals,
-            )
+        valid_until, totals = self._overall_cache.get(self.principal, (0.0, LedgerTotals()))
+        if began >= valid_until:
+            totals = sum_entries(self._read_priced_entries(LedgerQuery()))
+            was_slow = self._clock.now() - began > SLOW_SUM_S
+            valid_until = began + REUSE_S if was_slow else 0.0
+            self._overall_cache[self.principal] = (valid_until, totals)
         return totals
 
-    def _priced(self, selection: LedgerQuery) -> PricedEntries:
+    def _read_priced_entries(self, selection: LedgerQuery) -> PricedEntries:
+        """Return the selected ledger entries that the principal may view, each with its rate."""
         visible = self.principal.reach(Permission.VIEW)
         projects = (
             selection.projects
             if visible is None
             else visible.intersection(selection.projects or visible)
         )
-        entries = self._store.ledger.entries(replace(selection, projects=projects), self._changes)
+        entries = self._store.ledger.entries(
+            replace(selection, projects=projects), self._price_change_times
+        )
         return [
             (part, self.rate(part.shares, part.start))
             for entry in entries
@@ -370,7 +369,10 @@ def _project_key(name: str) -> str:
 
 
 def _add_booked(booked: LedgerTotals, unbooked: CurrentSpending | None) -> CurrentSpending:
-    """While nothing runs, the rate is the average so far."""
+    """Return the booked plus the unbooked spending.
+
+    While nothing runs, the hourly rate is the average so far.
+    """
     spent = booked.cost() or 0.0
     if unbooked is not None and unbooked.hourly:
         return CurrentSpending(
@@ -382,14 +384,21 @@ def _add_booked(booked: LedgerTotals, unbooked: CurrentSpending | None) -> Curre
 
 def _group_by_key(priced: PricedEntries) -> defaultdict[str | float | None, PricedEntries]:
     groups: defaultdict[str | float | None, PricedEntries] = defaultdict(list)
-    for pair in priced:
-        groups[pair[0].key].append(pair)
+    for entry, rate in priced:
+        groups[entry.key].append((entry, rate))
     return groups
 
 
-def _key_text(key: str | float | None) -> str | None:
-    return (
-        key
-        if key is None or isinstance(key, str)
-        else f"{datetime.fromtimestamp(key, UTC):%Y-%m-%d}"
-    )
+def _rank_by_expense(group: UsageSubtotal) -> list[float]:
+    """Return a sort key that puts the highest cost first, then the most GPU and CPU hours."""
+    totals = group.totals
+    return [
+        -sum(amounts.values()) for amounts in (totals.costs, totals.gpu_hours, totals.cpu_hours)
+    ]
+
+
+def _format_key(key: str | float | None) -> str | None:
+    """Return a group's key as text. A number is a Unix time, and becomes its date in UTC."""
+    if key is None or isinstance(key, str):
+        return key
+    return f"{datetime.fromtimestamp(key, UTC):%Y-%m-%d}"

@@ -25,7 +25,7 @@ from workers.files.tree import MAX_DEPTH, is_below, locate_file, walk_files
 from workers.storage.folders import LocalFolder, Untrusted, open_folder
 from workers.system.memory_budget import ListTooLarge, MemoryBudget, estimate_size
 
-CHUNK = 1 << 20
+CHUNK_BYTES = 1 << 20
 MAX_LISTED = 200_000
 INDEXES_BYTES = 64 << 20  # enough for MAX_LISTED files
 LIST_BYTES = 80 << 20  # of memory; enough for MAX_LISTED paths of 190 characters
@@ -55,7 +55,7 @@ class JobFileReader:
     def __init__(self, job_id: str, storage_url: str, names: Iterable[str]) -> None:
         self._job_id = job_id
         self._url = storage_url
-        self._names = tuple(names)
+        self._output_names = tuple(names)
         self._root = open_folder(storage_url)
 
     def below(self, top: str = "") -> list[JobFileEntry]:
@@ -81,49 +81,58 @@ class JobFileReader:
             )
         return sorted(found, key=lambda file: file.path)
 
-    def _budget(self) -> MemoryBudget:
+    def _new_budget(self) -> MemoryBudget:
         return MemoryBudget(self._url, LIST_BYTES)
 
     def _select(self, top: str) -> Iterator[JobFileEntry]:
-        budget = self._budget()
-        for file in self._candidates(top):
+        """Yield the files at or below ``top``. Raises ListTooLarge if they need too much memory."""
+        budget = self._new_budget()
+        for file in self._list_candidates(top):
             if not top or is_below(file.path, top):
                 budget.charge(file.path, file.xxh3 or "")
                 yield file
 
-    def _candidates(self, top: str) -> Iterator[JobFileEntry]:
-        for name in self._names:
+    def _list_candidates(self, top: str) -> Iterator[JobFileEntry]:
+        """Yield the files at or below ``top``, and possibly others. An empty ``top`` means all."""
+        for name in self._output_names:
             folder = f"{outputs.FOLDER}/{name}"
             if not top or is_below(top, folder) or is_below(folder, top):
                 for file in outputs.stream_manifest(self._root.child(outputs.FOLDER), name):
                     path = f"{folder}/{file.path}"
-                    yield JobFileEntry(path, file.bytes, file.xxh3, path)
-        tops = [top or one for one in (*SCRIPT_TOPS, KEPT) if not top or is_below(top, one)]
-        root = self._root
-        if isinstance(root, LocalFolder):
-            for path, info in (
-                found for one in tops for found in walk_files(root, one, self._budget())
-            ):
-                # A download always has a ``top``, and must be complete.
-                if top and stat.S_ISDIR(info.st_mode):
-                    raise StateError(
-                        f"{path!r} is a mount point, unreadable, or over {MAX_DEPTH} folders "
-                        "deep; name a path without it"
-                    )
-                if stat.S_ISREG(info.st_mode) and is_plain_path(path):
-                    yield JobFileEntry(path, info.st_size, None, path)
-        elif tops:
-            indexes = index.scan_indexes(
-                index.files_folder(self._url), top, INDEXES_BYTES, self._budget()
-            )
-            for path, version in index.find_newest_versions(indexes).items():
-                if version.data is not None and not is_below(path, BACKUP):
-                    yield JobFileEntry(
-                        path,
-                        version.bytes,
-                        version.xxh3,
-                        f"{index.FOLDER}/{index.DATA}/{version.data}",
-                    )
+                    yield JobFileEntry(path, file.bytes, file.xxh3, stored_at=path)
+        script_folders = (*SCRIPT_TOPS, KEPT)
+        if top and not any(is_below(top, folder) for folder in script_folders):
+            return
+        if isinstance(self._root, LocalFolder):
+            for start in [top] if top else script_folders:
+                # A download always has a ``top``.
+                yield from self._walk_local_files(self._root, start, must_be_complete=bool(top))
+        else:
+            yield from self._list_indexed_files(top)
+
+    def _walk_local_files(
+        self, root: LocalFolder, start: str, must_be_complete: bool
+    ) -> Iterator[JobFileEntry]:
+        """Yield the plain files that the script has written at or below ``start``."""
+        for path, info in walk_files(root, start, self._new_budget()):
+            # The walk yields a folder only if it cannot enter it.
+            if must_be_complete and stat.S_ISDIR(info.st_mode):
+                raise StateError(
+                    f"{path!r} is a mount point, unreadable, or over {MAX_DEPTH} folders "
+                    "deep; name a path without it"
+                )
+            if stat.S_ISREG(info.st_mode) and is_plain_path(path):
+                yield JobFileEntry(path, info.st_size, xxh3=None, stored_at=path)
+
+    def _list_indexed_files(self, top: str) -> Iterator[JobFileEntry]:
+        """Yield the newest version of each file that the nodes have copied to remote storage."""
+        indexes = index.scan_indexes(
+            index.files_folder(self._url), top, INDEXES_BYTES, self._new_budget()
+        )
+        for path, version in index.find_newest_versions(indexes).items():
+            if version.data is not None and not is_below(path, BACKUP):
+                stored_at = f"{index.FOLDER}/{index.DATA}/{version.data}"
+                yield JobFileEntry(path, version.bytes, version.xxh3, stored_at)
 
     def get(self, path: str) -> JobFileEntry:
         """Return the file at ``path``.
@@ -133,18 +142,20 @@ class JobFileReader:
         found = next((file for file in self.below(path) if file.path == path), None)
         if found:
             return found
-        raise self._not_found(path)
+        raise self._build_not_found_error(path)
 
     def find(self, path: str) -> list[JobFileEntry]:
         """Return the file at ``path``, or the files of that folder. Raises like ``get``."""
         found = self.below(path) if path else []
         if not found:
-            raise self._not_found(path)
+            raise self._build_not_found_error(path)
         return found
 
-    def _not_found(self, path: str) -> NotFoundError:
+    def _build_not_found_error(self, path: str) -> NotFoundError:
         job = self._job_id
-        if path in (f"{outputs.FOLDER}/{name}" for name in self._names) and not self.below(path):
+        if path in (f"{outputs.FOLDER}/{name}" for name in self._output_names) and not self.below(
+            path
+        ):
             return NotFoundError(
                 "file_not_found",
                 f"job {job} stores {path} only when it succeeds; "
@@ -161,10 +172,10 @@ class JobFileReader:
 
         ``now``: their date, in Unix seconds.
         """
-        above = folder.removesuffix(posixpath.basename(folder))
+        parent_prefix = folder.removesuffix(posixpath.basename(folder))
 
         def header(file: JobFileEntry) -> bytes:
-            entry = tarfile.TarInfo(file.path.removeprefix(above))
+            entry = tarfile.TarInfo(file.path.removeprefix(parent_prefix))
             entry.size = file.bytes
             entry.mtime = int(now)
             return entry.tobuf(tarfile.GNU_FORMAT, "utf-8")
@@ -180,12 +191,14 @@ class JobFileReader:
             yield END_OF_TAR
 
         size = sum(len(header(file)) + file.bytes + len(padding(file)) for file in files)
-        memory = sum(estimate_size(file.path, file.xxh3 or "") for file in files)
-        return ArchiveStream(size + len(END_OF_TAR), chunks(), memory)
+        memory_bytes = sum(estimate_size(file.path, file.xxh3 or "") for file in files)
+        return ArchiveStream(size + len(END_OF_TAR), chunks(), memory_bytes)
 
     def check(self, file: JobFileEntry) -> None:
-        """Raise RefusedError ``files_damaged`` if a file that KeepStep has stored is missing or has
-        another size, or if we may not read it.
+        """Raise RefusedError ``files_damaged`` if a file cannot be downloaded.
+
+        That is the case if a file that KeepStep has stored is missing or has another size, or if we
+        may not read it.
         """
         folder, name = locate_file(self._root, file.stored_at)
         if file.xxh3 is not None and folder.size(name) != file.bytes:
@@ -214,7 +227,7 @@ class JobFileReader:
         with folder.open(name) as opened:
             opened.seek(start)
             while start < end:
-                chunk = opened.read(min(CHUNK, end - start))
+                chunk = opened.read(min(CHUNK_BYTES, end - start))
                 if not chunk:
                     raise OSError(f"{file.path} of job {self._job_id} has become shorter")
                 start += len(chunk)

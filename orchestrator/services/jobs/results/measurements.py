@@ -21,10 +21,10 @@ from orchestrator.services.jobs.results.costs import CostService
 from workers.metrics.history import MAX_ANSWER, JobMetricReader
 from workers.metrics.series import MEAN, STEP, TIME
 
-# Of one trial.
+# The most that is read of one trial's logs, without and with fingerprints in them.
 LOG_BYTES = 8 * 2**20
 FINGERPRINT_BYTES = 256 * 2**20
-NEAR = 1000  # steps
+RECENT_STEPS = 1000  # steps
 MOST_EVENTS = 10_000
 
 
@@ -41,6 +41,10 @@ class MeasurementReader:
     def curve(
         self, job: Job, metric: str, points: int = MAX_ANSWER, first: int = 0, last: int = MAX_STEP
     ) -> TrialCurve:
+        """Return up to ``points`` values of a metric, from step ``first`` to step ``last``.
+
+        A value has the 7 digits of a float32, and is None if it is not finite.
+        """
         series = (
             JobMetricReader(self._folder_of(job))
             .overview([metric], first, last, points)
@@ -57,37 +61,36 @@ class MeasurementReader:
 
         A loss of NaN spoils it, because trainers report no scores that are NaN.
         """
-        found = self._newest(job, metric)
-        loss = None if metric == "loss" else self._newest(job, "loss")
-        return (
-            MemberScore(None, None)
-            if found is None
-            else MemberScore(found.step, None if loss and loss.value is None else found.value)
-        )
+        point = self._read_newest_point(job, metric)
+        loss = None if metric == "loss" else self._read_newest_point(job, "loss")
+        if point is None:
+            return MemberScore(step=None, value=None)
+        has_diverged = loss is not None and loss.value is None
+        return MemberScore(point.step, None if has_diverged else point.value)
 
-    def _newest(self, job: Job, metric: str) -> CurvePoint | None:
-        """The first look is short, so that no values are merged into a mean.
-
-        A retry may have no value of its own yet.
-        """
+    def _read_newest_point(self, job: Job, metric: str) -> CurvePoint | None:
+        """Return the newest value of a metric up to the job's rung, or None if there is none."""
         last = job.stop_at or MAX_STEP
-        near = max(0, (job.stop_at or job.step or 0) - NEAR)
-        found = self.curve(job, metric, first=near, last=last) or self.curve(job, metric, last=last)
-        if found:
-            return found[-1]
+        # Try a short range first, because a long one merges its values into means.
+        recent = max(0, (job.stop_at or job.step or 0) - RECENT_STEPS)
+        curve = self.curve(job, metric, first=recent, last=last)
+        curve = curve or self.curve(job, metric, last=last)
+        if curve:
+            return curve[-1]
+        # A retry may have no value of its own yet. If it continues its parent, take that one's.
         parent = self._store.job(job.parent) if job.parent else None
-        if (
-            parent
-            and job.origin
-            and (job.origin.job_id == parent.id or job.origin == parent.origin)
-        ):
-            return self._newest(replace(parent, stop_at=job.origin.step), metric)
+        if not parent or not job.origin:
+            return None
+        if job.origin.job_id == parent.id or job.origin == parent.origin:
+            return self._read_newest_point(replace(parent, stop_at=job.origin.step), metric)
         return None
 
     def running(self, job: Job) -> TrialResult:
+        """Return what the database knows about a trial that has not ended."""
         return TrialResult(job, self._store.attempt(job.id, job.attempt))
 
     def ended(self, job: Job, metric: str) -> TrialResult:
+        """Return all that an ended trial has left: its curve, costs, events, incidents and logs."""
         store = self._store
         trial = TrialResult(
             job,
@@ -95,7 +98,7 @@ class MeasurementReader:
             self.curve(job, metric),
         )
         events: list[JobEvent] = store.events(job.id, MOST_EVENTS, None)[0]
-        logs, truncated = self._logs(trial)
+        logs, truncated = self._read_logs(trial)
         return replace(
             trial,
             totals=self._costs.sum(LedgerQuery(job_ids=[job.id])),
@@ -107,22 +110,23 @@ class MeasurementReader:
             gpu_types=self._costs.gpu_types(job.id),
         )
 
-    def _logs(self, trial: TrialResult) -> tuple[dict[tuple[int, int], str], bool]:
-        """Return the start of each log of rank 0, and whether they reach the limit.
+    def _read_logs(self, trial: TrialResult) -> tuple[dict[tuple[int, int], str], bool]:
+        """Return the start of a trial's logs by generation and rank, and whether they were cut.
 
-        With fingerprints, read all ranks that train.
+        Usually only rank 0 is read. With fingerprints, all ranks that train are.
         """
-        whole = trial.job.spec.trial is not None and trial.job.spec.trial.fingerprints
+        has_fingerprints = trial.job.spec.trial is not None and trial.job.spec.trial.fingerprints
         store = LogStore(self._folder_of(trial.job))
-        left = FINGERPRINT_BYTES if whole else LOG_BYTES
+        bytes_left = FINGERPRINT_BYTES if has_fingerprints else LOG_BYTES
         logs = {}
-        wanted = {rank.rank for rank in trial.ranks} if whole else {0}
+        wanted_ranks = {rank.rank for rank in trial.ranks} if has_fingerprints else {0}
         if tuple(trial.job.spec.command) == PROBE_COMMAND:  # the first rank of each node reports
             resources = trial.job.spec.resources
-            wanted = set(range(0, resources.world_size, resources.processes_per_node))
+            wanted_ranks = set(range(0, resources.world_size, resources.processes_per_node))
         for attempt, generation in store.generations():
             for rank, parts in store.ranks(attempt, generation).items():
-                if rank in wanted:
-                    data = read_log(parts, None, left).data
-                    logs[generation, rank], left = data.decode(errors="replace"), left - len(data)
-        return logs, left <= 0
+                if rank in wanted_ranks:
+                    data = read_log(parts, None, bytes_left).data
+                    logs[generation, rank] = data.decode(errors="replace")
+                    bytes_left -= len(data)
+        return logs, bytes_left <= 0

@@ -27,7 +27,7 @@ class MetricHistory:
         self._url = storage_url
 
     def names(self) -> list[str]:
-        with self._opened() as history:
+        with self._open_reader() as history:
             return history.names()
 
     def curves(
@@ -38,27 +38,31 @@ class MetricHistory:
         points: int = POINTS,
     ) -> CurvesByName:
         """Return at most ``points`` per metric, ordered by name."""
-        with self._opened() as history:
-            found = history.overview(names, from_step, to_step, points)
-        return {name: _points(series) for name, series in found.items()}
+        with self._open_reader() as history:
+            series_by_name = history.overview(names, from_step, to_step, points)
+        return {name: _convert_to_points(series) for name, series in series_by_name.items()}
 
     def values(self, names: Collection[str], from_step: int) -> tuple[CurvesByName, int | None]:
-        """Return a page of all stored points, and the first step of the next page, if
-        there is one.
-        """
-        with self._opened() as history:
-            found, following = history.page(names, from_step)
-        return {name: _points(series) for name, series in found.items()}, following
+        """Return a page of all stored points, and the first step of the next page or None."""
+        with self._open_reader() as history:
+            series_by_name, next_step = history.page(names, from_step)
+        return {
+            name: _convert_to_points(series) for name, series in series_by_name.items()
+        }, next_step
 
     @contextmanager
-    def _opened(self) -> Iterator[JobMetricReader]:
+    def _open_reader(self) -> Iterator[JobMetricReader]:
         try:
             yield JobMetricReader(self._url)
         except Exception as error:  # storage libraries raise many types
             raise Unavailable(f"storage: cannot read the job's metrics: {error}") from error
 
 
-def _points(series: SeriesArray) -> list[MetricPoint]:
+def _convert_to_points(series: SeriesArray) -> list[MetricPoint]:
+    """Return the rows of a series as the API's points: step, ISO time, and the values.
+
+    Values that are not finite become None.
+    """
     times = np.datetime_as_string(
         np.rint(series[:, TIME] * 1000).astype("datetime64[ms]"), timezone="UTC"
     )

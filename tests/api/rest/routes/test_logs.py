@@ -16,13 +16,13 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from api.http import threads
 from api.rest import log_stream
-from api.rest.log_stream import SKIPPED, LogStreamCursor, parse_cursor
+from api.rest.log_stream import SKIPPED_NOTE, LogStreamCursor, parse_cursor
 from keepstep.client.transport import StreamEvent
 from orchestrator.adapters.storage.logs import LONGEST_LINE, LogPosition, LogStore, read_log, split_lines
 from tests.api.conftest import Running
 from tests.api.job_logs import Logs, restarted
 from workers.logs.parts import PART_BYTES
-from workers.logs.retention import GONE, remove_old_logs
+from workers.logs.retention import REMOVED_NOTE, remove_old_logs
 
 EMOJI = "🚀"
 
@@ -213,7 +213,7 @@ def test_output_lost_to_rotation_is_marked(server: Running) -> None:
     logs.write(b"still here\n")
     logs.end()
     events = list(logs.follow("a1.g0:0=999999999.5"))
-    assert [event.data["text"] for event in events if event.kind == "log"] == [SKIPPED, "still here\n"]
+    assert [event.data["text"] for event in events if event.kind == "log"] == [SKIPPED_NOTE, "still here\n"]
 
 
 def test_output_deleted_to_make_room_is_marked(server: Running) -> None:
@@ -224,10 +224,10 @@ def test_output_deleted_to_make_room_is_marked(server: Running) -> None:
     for generation in range(5):
         os.truncate(logs.write(b"", generation=generation), PART_BYTES * 2)
     remove_old_logs(logs.folder.parent, [0], 5)
-    assert logs.read(generation=0) == f"[rank 0] {GONE.decode()}"
-    assert logs.read(generation=0, rank=0, tail=10) == GONE.decode()
+    assert logs.read(generation=0) == f"[rank 0] {REMOVED_NOTE.decode()}"
+    assert logs.read(generation=0, rank=0, tail=10) == REMOVED_NOTE.decode()
     rest = [event.data["text"] for event in logs.follow(first.id, generation=0) if event.kind == "log"]
-    assert rest == [SKIPPED, GONE.decode()]
+    assert rest == [SKIPPED_NOTE, REMOVED_NOTE.decode()]
 
 
 def test_a_part_that_reuses_an_inode_counts_as_new(server: Running) -> None:
@@ -238,7 +238,7 @@ def test_a_part_that_reuses_an_inode_counts_as_new(server: Running) -> None:
     path.write_bytes(b"".join(b"later %d\n" % n for n in range(100)))  # in place, so in the same inode
     for since in (ids[0], ids[49]):
         texts = [event.data["text"] for event in logs.follow(since) if event.kind == "log"]
-        assert texts[:2] == [SKIPPED, "later 0\n"]
+        assert texts[:2] == [SKIPPED_NOTE, "later 0\n"]
         assert len(texts) == 101
 
 

@@ -9,7 +9,7 @@ import pytest
 from torch.distributed.tensor import Replicate, Shard
 from torch.distributed.tensor._utils import _compute_local_shape_and_global_offset
 
-from keepstep.frameworks.pytorch.state.sharded import _box
+from keepstep.frameworks.pytorch.state.sharded import _compute_local_box
 
 
 class Mesh(NamedTuple):
@@ -24,5 +24,5 @@ class Mesh(NamedTuple):
 def test_uneven_nested_and_empty_shards(shape: tuple[int, int]) -> None:
     for placements in product([Shard(0), Shard(1), Replicate()], repeat=2):
         for coordinate in product(range(3), range(2)):
-            box = _box(shape, Mesh((3, 2), coordinate), placements)
+            box = _compute_local_box(shape, Mesh((3, 2), coordinate), placements)
             assert (box.shape, box.offset) == _compute_local_shape_and_global_offset(shape, (3, 2), list(coordinate), placements)

@@ -293,7 +293,7 @@ def test_a_job_may_name_the_folder_of_the_job_before(tmp_path: Path, warm: WarmL
 def test_imports_that_fit_no_later_job_do_not_pile_up(
     tmp_path: Path, warm: WarmLauncher, library: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(warm_launchers, "MOST_ALIKE", 2)
+    monkeypatch.setattr(warm_launchers, "MAX_FAMILY_SIZE", 2)
     importers = [run_member(tmp_path, warm, env={"SETTING": setting})[0] for setting in "123"]
     assert [is_gone(pid) for pid in importers] == [True, False, False]
 

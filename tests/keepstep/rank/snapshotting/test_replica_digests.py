@@ -33,7 +33,7 @@ def test_one_bit_changes_the_digest_of_its_array() -> None:
 
 def test_all_processes_get_the_same_fingerprints() -> None:
     first = fingerprint.fingerprint_tensors({0: torch.ones(4)})
-    fingerprint._keys.cache_clear()
+    fingerprint._position_keys.cache_clear()
     assert fingerprint.fingerprint_tensors({0: torch.ones(4)}) == first
 
 

@@ -42,7 +42,7 @@ from workers.contract.agent_messages import CatalogEntry, LaunchOrder, RestoreOr
 from workers.coordinator.peer_addresses import build_launch_orders
 from workers.policy.model.actions import StageCheckpoint
 from workers.policy.model.group import CoordinatorState
-from workers.policy.recovery.restore_choice import _order_for
+from workers.policy.recovery.restore_choice import _build_restore_order
 from workers.replication import resize_shares
 from workers.replication.channel import PeerChannel
 from workers.replication.copies import convert_slots_to_copies
@@ -184,7 +184,7 @@ def test_each_rank_of_a_checkpoint_is_in_one_share(saved_by: int, world_size: in
 
 @pytest.mark.parametrize(("saved_by", "holders"), [(2, 0), (3, 2)])
 def test_only_a_resize_gives_each_node_the_ports_of_all(shm: Path, saved_by: int, holders: int) -> None:
-    restore = _order_for(group(CoordinatorState.LOCATING, given=spec(2)), CatalogEntry("url", 5, world_size=saved_by))
+    restore = _build_restore_order(group(CoordinatorState.LOCATING, given=spec(2)), CatalogEntry("url", 5, world_size=saved_by))
     with connected(shm, 2) as nodes:
         orders = build_launch_orders(LaunchOrder(1, restore, 6, "127.0.0.1", 1, False), spec(2), [node.port for node in nodes])
     assert [len(order.holders) for order in orders] == [holders] * 2

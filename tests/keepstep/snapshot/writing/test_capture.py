@@ -394,7 +394,7 @@ def test_a_copy_has_every_byte_and_its_checksum() -> None:
 
 def test_parameters_that_ddp_ignores_and_their_optimizer_are_saved_per_rank() -> None:
     framework = TorchAdapter(RankPosition(0, 1, 0, 1, 0), launched=False)
-    framework._alone = False
+    framework._is_only_rank = False
     net = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.BatchNorm1d(2), torch.nn.Linear(2, 2))
     torch.nn.parallel.DistributedDataParallel._set_params_and_buffers_to_ignore_for_model(net, ["0.weight"])
     model = torch.nn.parallel.DistributedDataParallel(net)

@@ -101,6 +101,6 @@ def test_one_cordon_does_not_compare_each_job_with_each_node() -> None:
     fleet = Fleet(100)
     fleet.report(fault())
     jobs = [job(spec=spec(resources={"memory_gb": 1 + n / 100})) for n in range(10)]
-    with patch.object(availability, "_suits", wraps=availability._suits) as suits:
+    with patch.object(availability, "_is_suitable", wraps=availability._is_suitable) as suits:
         assert not availability.find_needed_nodes(fleet.records.values(), jobs)
     assert suits.call_count < len(fleet.nodes)

@@ -42,7 +42,7 @@ time.sleep(600)
 @pytest.fixture(autouse=True)
 def _scan_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compiled_kernels, "SCAN_S", 0.05)
-    monkeypatch.setattr(compiled_kernels, "REST_FACTOR", 1)
+    monkeypatch.setattr(compiled_kernels, "PAUSE_FACTOR", 1)
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ def test_the_server_passes_arguments_by_name(method: str, monkeypatch: pytest.Mo
 
     _, *names = inspect.getfullargspec(getattr(Agent, method)).args
     agent = SimpleNamespace(**{method: SimpleNamespace(remote=lambda **arguments: arguments)})
-    monkeypatch.setattr(groups, "_actor", lambda name: agent)
+    monkeypatch.setattr(groups, "_find_actor", lambda name: agent)
     monkeypatch.setattr(groups.ray, "get", lambda answer, timeout: answer)
     sent = groups.RayGroups.call_exec(None, "job-a", 1, 0, method, *names)
     assert sent == {name: name for name in names}

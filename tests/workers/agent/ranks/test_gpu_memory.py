@@ -117,7 +117,7 @@ def test_a_job_that_trains_beside_what_is_left_waits_only_once(gpu: Path, monkey
 @pytest.mark.slow
 def test_a_script_without_steps_fits_if_it_runs_for_long(gpu: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gpu_memory, "RELEASE_S", 0)
-    monkeypatch.setattr(gpu_memory, "FITS_S", 0)
+    monkeypatch.setattr(gpu_memory, "TRAINED_AFTER_S", 0)
 
     async def restart(group: Led) -> None:
         use(gpu, 13)

@@ -99,26 +99,26 @@ def test_names_of_metrics_come_as_text_that_every_encoder_takes(status_page: Sta
 
 def test_torn_metrics_are_dropped(status_page: StatusPage) -> None:
     status_page.metrics({"loss": 1.0})
-    sequence = struct.unpack_from("<Q", status_page._memory, layout._AT_METRICS)[0]
-    struct.pack_into("<Q", status_page._memory, layout._AT_METRICS, sequence + 1)
+    sequence = struct.unpack_from("<Q", status_page._memory, layout._AT_METRICS_SEQUENCE)[0]
+    struct.pack_into("<Q", status_page._memory, layout._AT_METRICS_SEQUENCE, sequence + 1)
     assert status_page.read().metrics == {}
-    struct.pack_into("<Q", status_page._memory, layout._AT_METRICS, sequence + 2)
+    struct.pack_into("<Q", status_page._memory, layout._AT_METRICS_SEQUENCE, sequence + 2)
     assert status_page.read().metrics == {"loss": 1.0}
 
 
 def test_metrics_that_change_while_they_are_read_are_dropped(status_page: StatusPage, monkeypatch: pytest.MonkeyPatch) -> None:
     status_page.metrics({"loss": 1.0})
-    get = status_page._get
+    get = status_page._get_word
     read: list[int] = []
 
     def slow(at: int) -> int:
-        if at == layout._AT_METRICS and read.count(at) == 1:
+        if at == layout._AT_METRICS_SEQUENCE and read.count(at) == 1:
             read.append(at)
             status_page.metrics({"loss": 2.0})
         read.append(at)
         return get(at)
 
-    monkeypatch.setattr(status_page, "_get", slow)
+    monkeypatch.setattr(status_page, "_get_word", slow)
     assert status_page._read_metrics() == ({}, {}, None)
 
 
@@ -185,7 +185,7 @@ def test_non_finite_metrics_are_reported_with_their_first_step(status_page: Stat
     assert (status_page.read().nonfinite, status_page.read().nonfinite_since) == ({"loss": 15, "norm": 16}, 0)
 
 
-@pytest.mark.parametrize("at", [layout._AT_PHASE, layout._AT_STEP, layout._AT_RESTORED, layout._AT_PHASE_AT, layout._AT_NONFINITE])
+@pytest.mark.parametrize("at", [layout._AT_PHASE, layout._AT_STEP, layout._AT_RESTORED, layout._AT_PHASE_AT, layout._AT_NONFINITE_SINCE])
 def test_what_no_rank_writes_is_an_error_of_one_kind(status_page: StatusPage, at: int) -> None:
     status_page.finish_step(3, 1000.0)
     status_page._memory[at : at + 8] = b"\xff" * 8

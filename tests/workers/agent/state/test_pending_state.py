@@ -37,7 +37,7 @@ time.sleep(600)
 
 @pytest.fixture(autouse=True)
 def _all_snapshots_are_large(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(snapshot_survey, "SMALL", 0)
+    monkeypatch.setattr(snapshot_survey, "SMALL_SNAPSHOT_BYTES", 0)
 
 
 def steps(agent: Agent) -> list[int]:

@@ -91,7 +91,7 @@ def test_a_node_that_restarts_removes_its_broken_links(tmp_path: Path) -> None:
     (sockets := tmp_path / "private/ray/session_2026/sockets").mkdir(parents=True)
     (sockets / "raylet").symlink_to("/proc/0/fd/3")
     (sockets / "raylet.1").touch()
-    with network_node._folder(tmp_path):
+    with network_node._prepare_ray_folder(tmp_path):
         assert os.listdir(sockets) == ["raylet.1"]
 
 
