@@ -78,6 +78,6 @@ def publish_record(
 def find_process(record: ServerRecord) -> psutil.Process | None:
     """Return the process that wrote the record, or None if it has ended."""
     try:
-        return psutil.Process(record.pid) if record.lives else None
+        return psutil.Process(record.pid) if record.is_running else None
     except psutil.NoSuchProcess:
         return None

@@ -168,7 +168,7 @@ class Replay:
             if self.now < (moment := job.since + edge_s - job.run_s + 0.001) < ends_at:
                 self._at(moment, lambda: self._age(job))
         if size < request.nodes:
-            need = request.need.on(request.need.selector.beside(holder.labels))
+            need = request.need.with_selector(request.need.selector.agreeing_with(holder.labels))
             self._queue(job, replace(request, need=need, nodes=request.nodes - size, fewest=1, barred=frozenset(holder.nodes)))
 
     def _evict(self, eviction: PlannedEviction) -> None:

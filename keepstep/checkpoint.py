@@ -156,7 +156,7 @@ class Checkpoint:
                 stacklevel=1,
             )
         joiner = ShardJoiner(self._rank, cache(self._files.digest))
-        tree = joiner.part(part, self._stage_by_rank)
+        tree = joiner.join_part(part, self._stage_by_rank)
         names = joiner.differing
         if names:
             text = (

@@ -15,9 +15,9 @@ import numpy as np
 
 from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.common.stopwatch import DATA_WAIT, STOPWATCH, timed
-from keepstep.dataloading.batch_tracker import EARLY, BatchTracker
-from keepstep.dataloading.sample_order import REPEATABLE
-from keepstep.dataloading.sources import BATCHES, LOADER, PREPARED, STATED_DEPTH
+from keepstep.dataloading.batch_tracker import READ_BEFORE_RESTORE_WARNING, BatchTracker
+from keepstep.dataloading.sample_order import REPEATABLE_ATTRIBUTE
+from keepstep.dataloading.sources import ACCELERATE_LOADERS, BATCHES, LOADER, STATED_DEPTH_ATTRIBUTE
 from keepstep.protocol.rank_config import read_environment
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.tree import StateError, is_torch_tensor
@@ -34,14 +34,14 @@ def set_prefetch_depth(data: Any, depth: int) -> None:
     ``data`` is the ``Batches`` or the loader that you then pass to ``run.restore``. Batches in the
     queue of another thread or in a loader's workers do not count. Raises ValueError.
     """
-    if not isinstance_by_name(data, BATCHES, LOADER, *PREPARED):
+    if not isinstance_by_name(data, BATCHES, LOADER, *ACCELERATE_LOADERS):
         raise ValueError(
             f"data is a {type(data).__name__}, but must be the Batches or the loader that you "
             "pass to run.restore"
         )
     if type(depth) is not int or depth < 0:
         raise ValueError(f"depth is {depth!r}, but must be a whole number of batches, 0 or more")
-    vars(data)[STATED_DEPTH] = depth
+    vars(data)[STATED_DEPTH_ATTRIBUTE] = depth
 
 
 def mark_repeatable(source: Any) -> Any:
@@ -49,7 +49,7 @@ def mark_repeatable(source: Any) -> Any:
 
     ``source`` is an ``IterableDataset`` or a sampler.
     """
-    vars(source)[REPEATABLE] = True
+    vars(source)[REPEATABLE_ATTRIBUTE] = True
     return source
 
 
@@ -180,7 +180,7 @@ class Batches:
             self._advance()
             if self.feed is not None:
                 if began_before_restore:
-                    self.feed.warn(EARLY)
+                    self.feed.warn(READ_BEFORE_RESTORE_WARNING)
                 self.feed.hand_out()
             elif threading.current_thread() is not threading.main_thread():
                 self._read_by_thread_before_restore = True
@@ -193,7 +193,7 @@ class Batches:
         self._batches_before_tracking = self._epoch * len(self) + self._batch
         self.feed = feed
         if self._read_by_thread_before_restore:
-            feed.warn(EARLY)
+            feed.warn(READ_BEFORE_RESTORE_WARNING)
         return feed
 
     def __getstate__(self) -> dict[str, Any]:

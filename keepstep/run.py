@@ -21,10 +21,10 @@ from types import SimpleNamespace
 from typing import Any, NoReturn
 
 from keepstep.common.exit_status import failure_callbacks
-from keepstep.common.protection_reports import COUNTING
+from keepstep.common.protection_reports import STEP_COUNTER_MODULE
 from keepstep.common.user_code import adopt_calling_package
 from keepstep.compat import call_after_fork
-from keepstep.dataloading.sources import PREFETCHING, PREPARED, find_loader_position
+from keepstep.dataloading.sources import ACCELERATE_LOADERS, PREFETCHING, find_loader_position
 from keepstep.frameworks.base import FrameworkAdapter
 from keepstep.frameworks.registry import framework_of_strategy, load_adapter_class
 from keepstep.frameworks.trials import find_fp32_problem, prepare_comparison, switches
@@ -84,8 +84,8 @@ class Run:
         Before ``restore``, the step that it will load.
         """
         stage = self._session.stage
-        if stage.steps_elsewhere is None:
-            stage.asked_step = True
+        if stage.steps_of_other_stages is None:
+            stage.script_read_steps_early = True
         return stage.steps
 
     @property
@@ -104,7 +104,7 @@ class Run:
         # Train on past the end of an epoch, and through the steps that a restart repeats.
         is_delayed = stage.epoch_ends.delays_stop() or self._session.snapshots.is_repeating
         # Once seen, a stop is never delayed: the script may leave only between epochs.
-        if is_delayed and not stop.seen:
+        if is_delayed and not stop.is_seen_by_script:
             return False
         # Never stop inside an accumulation window whose gradients we cannot save.
         return stop.requested and not stage.window.steps and stop.is_due(stage.job_steps)
@@ -150,7 +150,7 @@ class Run:
             )
         _warn_about_versions(session.environment)  # DeepSpeed starts after keepstep.start()
         for part in parts.values():
-            if isinstance_by_name(part, *PREPARED) and not find_loader_position(part):
+            if isinstance_by_name(part, *ACCELERATE_LOADERS) and not find_loader_position(part):
                 from keepstep.frameworks.pytorch.loaders.accelerate_loader import PreparedPosition
 
                 PreparedPosition(self, part)  # it attaches itself to Accelerate's loader
@@ -172,8 +172,8 @@ class Run:
         snapshots = session.snapshots
         reporter = session.reporter
         new_parts = stage.take_parts(values)  # from here on, ``values`` has only metrics
-        if stage.step_ended is not None:
-            self._step_seconds = time.perf_counter() - stage.step_ended
+        if stage.last_step_ended_at is not None:
+            self._step_seconds = time.perf_counter() - stage.last_step_ended_at
             snapshots.interval.observe_step(self._step_seconds)
         is_first = not stage.stepped
         if is_first:
@@ -193,13 +193,13 @@ class Run:
             metrics = self._add_stage_metric(values) if publishes_metrics else None
             reporter.step_finished(stage.job_steps, metrics)
         snapshots.take_if_due()
-        if stage.watch:
-            stage.watch.look_if_due(stage.steps, stage.parts, trees=None)
+        if stage.unsaved_state_watch:
+            stage.unsaved_state_watch.look_if_due(stage.steps, stage.parts, trees=None)
         if reporter.status_page and 0 < reporter.status_page.pause_request <= stage.job_steps:
             session.pause(reporter.status_page.pause_request)
         if reporter.tracer:
             reporter.tracer.step_finished()
-        stage.step_ended = time.perf_counter()
+        stage.last_step_ended_at = time.perf_counter()
 
     def phase(self, name: str) -> AbstractContextManager[None]:
         """Announce long work between steps, so that KeepStep does not take it for a hang.
@@ -380,7 +380,7 @@ def _start(
     else:
         _started = Run(environment, adapter.join(environment))
     _started._session.install_handlers()
-    step_counter = sys.modules.get(COUNTING)
+    step_counter = sys.modules.get(STEP_COUNTER_MODULE)
     if step_counter and not no_snapshots_report:
         step_counter.stop_counting()  # the script now reports its steps itself
     call_after_fork(_forget_in_child)

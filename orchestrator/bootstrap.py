@@ -277,7 +277,7 @@ def assemble_control_plane(
         wake,
         leadership,
         secrets,
-        inventory.settle,
+        inventory.refresh_after_attempt,
         ranks_may_outlive_ray=ranks_may_outlive_ray,
         node_pass=NodePass(store.nodes, monitors, clock, wake, proofs=proofs),
         rules=rules,
@@ -337,7 +337,7 @@ def run_control_plane(
     """
     if role is not ServerRole.UP:
         _require_shared_backends(settings, role)
-    problem = StoredCheckpoints().unusable(settings.storage)
+    problem = StoredCheckpoints().explain_unusable(settings.storage)
     if problem is not None:
         raise SettingsError(f"storage: {problem}")
     restrict_storage(settings.storage)

@@ -58,13 +58,13 @@ class Principal:
     def is_admin(self) -> bool:
         return self.may(Permission.ADMINISTER)
 
-    def reach(self, permission: Permission) -> frozenset[str] | None:
+    def list_permitted_projects(self, permission: Permission) -> frozenset[str] | None:
         """Return the projects in which the user has a permission; None: in all."""
         return permitted_projects(self.role, self.projects, permission)
 
     def may(self, permission: Permission, project: str | None = None) -> bool:
         """Return whether the user has a permission in a project, or (None) in any."""
-        projects = self.reach(permission)
+        projects = self.list_permitted_projects(permission)
         if projects is None:  # in all projects
             return True
         return bool(projects) if project is None else project in projects

@@ -18,7 +18,7 @@ from orchestrator import saved_options
 from orchestrator.adapters.db.store import SqlStore
 from orchestrator.adapters.ray.cluster import embedded_cluster
 from orchestrator.adapters.storage.access import FOLDERS
-from orchestrator.adapters.storage.location_check import MARKS, require_home
+from orchestrator.adapters.storage.location_check import MARKERS_FOLDER, require_home
 from orchestrator.adapters.storage.storage_copy import copy_storage
 from orchestrator.maintenance import save_and_end_cluster
 from orchestrator.settings import ServerSettings
@@ -81,12 +81,12 @@ def _must_copy_default_storage(settings: ServerSettings, store: SqlStore) -> boo
     if (
         settings.storage == old
         or store.storage() != old
-        or not Path(old, MARKS, installation).exists()
+        or not Path(old, MARKERS_FOLDER, installation).exists()
     ):
         return False
     try:
         # An empty marker means that the files are there. A missing or UNCONFIRMED one does not.
-        return open_folder(settings.storage).child(MARKS).size(installation) != 0
+        return open_folder(settings.storage).child(MARKERS_FOLDER).size(installation) != 0
     except Exception as error:  # storage drivers raise anything
         raise SettingsError(
             f"storage: cannot read {settings.storage} ({error}); "
@@ -111,12 +111,12 @@ def _move_storage(settings: ServerSettings, installation: str, say: Callable[[st
     # The ranks of a lost cluster may still write.
     embedded_cluster.stop_cluster(settings.state_dir, keep_snapshots=True)
     say(f"copying the files of your jobs to {url} ...")
-    markers = open_folder(url).child(MARKS)
+    markers = open_folder(url).child(MARKERS_FOLDER)
     try:
         copy_storage(old, url.rstrip("/"), installation)
         markers.write(installation, [UNCONFIRMED])
         saved_options.save_storage(settings.state_dir, url)
-        (old / MARKS / installation).unlink()
+        (old / MARKERS_FOLDER / installation).unlink()
         markers.write(installation, [])
     except Exception as error:
         raise SettingsError(

@@ -172,7 +172,7 @@ class DemoResult:
 
     weights: str | None
     text: str
-    again: int
+    repeated_steps: int
     incidents: Sequence[Incident]
 
 
@@ -215,7 +215,7 @@ def _run_and_compare(client: Client, console: Console, gpus: bool, steps: int) -
     )
     console.print(
         f"\n[bold green]EQUAL, bit for bit.[/] The kill cost {recovery_s:.2f} s and repeated "
-        f"{_format_steps(interrupted.again)}. KeepStep recovered on its own."
+        f"{_format_steps(interrupted.repeated_steps)}. KeepStep recovered on its own."
     )
 
 
@@ -383,7 +383,7 @@ class _DemoTraining:
         return DemoResult(
             weights=self._weights_hash,
             text="".join(self._generated_lines).strip(),
-            again=len(self._logged_steps) - self._total_steps,
+            repeated_steps=len(self._logged_steps) - self._total_steps,
             incidents=self._client.incidents(self._job_id),
         )
 

@@ -16,7 +16,7 @@ from orchestrator import maintenance
 from orchestrator.adapters.ray.cluster import embedded_cluster
 from orchestrator.adapters.ray.existing_cluster import check_reachable
 from orchestrator.adapters.ray.node_survey import survey_nodes
-from orchestrator.adapters.storage.location_check import MARKS
+from orchestrator.adapters.storage.location_check import MARKERS_FOLDER
 from orchestrator.core.nodes.names import HEAD
 from orchestrator.errors import Unavailable
 from orchestrator.settings import ServerSettings
@@ -159,7 +159,7 @@ def _check_head(address: str) -> str:
 
 def _check_mount(url: str) -> str:
     try:
-        require_writable(f"{url.rstrip('/')}/{MARKS}")
+        require_writable(f"{url.rstrip('/')}/{MARKERS_FOLDER}")
     except StorageUnusable as error:
         raise build_not_shared_error(url, str(error)) from None
     return f"{url} is writable. Only the server can verify that it is shared"

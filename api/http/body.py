@@ -31,7 +31,7 @@ from orchestrator.core.spec import errors
 from orchestrator.core.spec.job_spec import JobSpec
 from orchestrator.core.spec.value_types import SUBMITTED
 
-MAX_JSON = 1024 * 1024  # bytes
+MAX_JSON_BYTES = 1024 * 1024  # bytes
 # In all lists and mappings of a body together; the largest valid job spec has half as many.
 MAX_ENTRIES = 5000
 LARGE_BODY_BYTES = 16 * 1024  # larger bodies are parsed in a thread
@@ -64,7 +64,7 @@ async def parse_json(model: type[Model], body: bytes | bytearray) -> Model:
     """Validate a body without blocking other requests. Raises HttpError 422."""
     if len(body) < LARGE_BODY_BYTES:
         return validate_body(model, body)
-    return await threads.BODIES.ask(validate_body, model, body)
+    return await threads.BODIES.run_with_timeout(validate_body, model, body)
 
 
 def validate_body(model: type[Model], body: bytes | bytearray) -> Model:
@@ -139,11 +139,11 @@ async def read_body(request: Request) -> bytearray:
     async for chunk in stream_body(request):
         reserve_memory(request, len(chunk))
         body += chunk
-        if len(body) > MAX_JSON:
+        if len(body) > MAX_JSON_BYTES:
             raise HttpError(
                 413,
                 "body_too_large",
-                f"a body may have {MAX_JSON} bytes; put long text into a file of the bundle",
+                f"a body may have {MAX_JSON_BYTES} bytes; put long text into a file of the bundle",
             )
     return body
 
@@ -183,14 +183,14 @@ async def read_form(request: Request, max_files: int) -> FormData:
         _form_chunks(request),
         max_files=max_files,
         max_fields=MAX_PARTS,
-        max_part_size=MAX_JSON,
+        max_part_size=MAX_JSON_BYTES,
     )
     try:
         form = await parser.parse()
     except MultiPartException as error:
         detail = (
-            f"a form may have one archive of code, and {MAX_PARTS} fields of {MAX_JSON} bytes "
-            f"each. {error.message}"
+            f"a form may have one archive of code, and {MAX_PARTS} fields of {MAX_JSON_BYTES} "
+            f"bytes each. {error.message}"
         )
         raise HttpError(400, "refused", detail) from error
     if not parser.has_ended:
@@ -206,10 +206,10 @@ async def _form_chunks(request: Request) -> AsyncGenerator[bytes]:
     received_bytes = 0
     async for chunk in stream_body(request):
         # Only text fields stay in memory, and they cannot be larger than this. Files go to disk.
-        if received_bytes < MAX_PARTS * MAX_JSON:
+        if received_bytes < MAX_PARTS * MAX_JSON_BYTES:
             reserve_memory(request, len(chunk))
         received_bytes += len(chunk)
-        if received_bytes > MAX_PACKED + MAX_JSON:
+        if received_bytes > MAX_PACKED + MAX_JSON_BYTES:
             detail = (
                 f"the code is larger than {MAX_PACKED // 1024**2} MiB; "
                 "leave data out and read it from shared storage"

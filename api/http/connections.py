@@ -37,11 +37,11 @@ BODY_BYTES = 64 * 1024
 # The only body that is read without the token.
 LOGIN = "/login"
 LOGIN_BYTES = 4096
-MOST = 1000
+MAX_CONNECTIONS = 1000
 # New connections per event loop pass; with more, the first would be closed before their requests
 # are read.
-AT_ONCE = 32
-QUEUE = 2048  # connections that wait in the kernel
+ACCEPTS_PER_PASS = 32
+KERNEL_BACKLOG = 2048  # connections that wait in the kernel
 TASK = "keepstep.task"  # key in the state of a request with the token: the task that answers it
 IS_ADMIN = "keepstep.is_admin"  # key in the same state
 
@@ -63,7 +63,7 @@ def build_uvicorn_config(app: ASGIApp, **options: Any) -> uvicorn.Config:
         log_level="error",
         access_log=False,
         server_header=False,
-        backlog=AT_ONCE,
+        backlog=ACCEPTS_PER_PASS,
         proxy_headers=has_proxy,
         **options,
     )
@@ -96,7 +96,7 @@ def connection_limit() -> int:
 
     Uploads need a second one, and the server needs the rest.
     """
-    return min(MOST, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 3)
+    return min(MAX_CONNECTIONS, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 3)
 
 
 class ClientConnection(H11Protocol):

@@ -51,7 +51,7 @@ TITLES = {
     500: "Internal error",
     503: "Not available now",
 }
-CODE = "keepstep.refusal"  # in the scope of a refused request, for the audit log
+REFUSAL_CODE_KEY = "keepstep.refusal"  # in the scope of a refused request, for the audit log
 CODES = {401: "not_authenticated", 404: "no_such_route", 405: "method_not_allowed"}
 
 
@@ -136,7 +136,7 @@ ExpectedError = (
 async def _handle_expected(request: Request, error: ExpectedError) -> JSONResponse:
     """Answer with a problem response, and leave its code in the scope for the audit log."""
     response = _build_response(request, error)
-    request.scope[CODE] = json.loads(bytes(response.body))["code"]
+    request.scope[REFUSAL_CODE_KEY] = json.loads(bytes(response.body))["code"]
     return response
 
 

@@ -23,7 +23,7 @@ USERS_SHARE = 0.75
 MAX_REFUSALS = 100  # of one user and action in each window
 WINDOW_S = 60.0
 USER_MEMORY = 256 << 20  # bytes; twice the largest body
-RESERVE = "keepstep.reserve"  # key in a request's scope
+RESERVE_MEMORY_KEY = "keepstep.reserve"  # key in a request's scope
 
 
 class ConnectionLimiter:
@@ -105,8 +105,8 @@ def reserve_memory(request: Request, size: int) -> None:
 
     Call it in the event loop. Raises Unavailable.
     """
-    if RESERVE in request.scope:  # the login has no user
-        request.scope[RESERVE](size)
+    if RESERVE_MEMORY_KEY in request.scope:  # the login has no user
+        request.scope[RESERVE_MEMORY_KEY](size)
 
 
 class RefusalCounter:

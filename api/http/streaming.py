@@ -17,10 +17,10 @@ from starlette.types import Send
 from orchestrator.errors import Unavailable
 
 _log = logging.getLogger(__name__)
-EVENTS = "text/event-stream"
+EVENT_STREAM_TYPE = "text/event-stream"
 # After this much silence, send a comment so that proxies and clients keep the connection.
 ALIVE_S = 15.0
-WAITING = ": waiting\n\n"
+KEEPALIVE_COMMENT = ": waiting\n\n"
 
 
 class GuardedStreamResponse(StreamingResponse):
@@ -36,7 +36,7 @@ class GuardedStreamResponse(StreamingResponse):
         except (Unavailable, OSError) as error:
             # An event stream can finish normally, because it lacks its `end` event. Any other
             # response stays unfinished, so that the client sees it break off.
-            if self.media_type == EVENTS:
+            if self.media_type == EVENT_STREAM_TYPE:
                 await send({"type": "http.response.body", "body": b"", "more_body": False})
             else:
                 _log.warning("a download or log was cut off: %s", error)
@@ -53,4 +53,6 @@ def format_sse_event(kind: str, data: object, ident: object = None) -> str:
 
 def sse_response(source: AsyncGenerator[bytes]) -> GuardedStreamResponse:
     """Return a response of server-sent events."""
-    return GuardedStreamResponse(source, media_type=EVENTS, headers={"Cache-Control": "no-store"})
+    return GuardedStreamResponse(
+        source, media_type=EVENT_STREAM_TYPE, headers={"Cache-Control": "no-store"}
+    )

@@ -58,15 +58,15 @@ class RequestPool:
     def _pool(self) -> ThreadPoolExecutor:
         return self._admin_threads if _FOR_ADMIN.get() else self._user_threads
 
-    async def ask(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
+    async def run_with_timeout(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
         """Run ``call`` in a thread.
 
         Raises Unavailable if it fails with an OSError or takes longer than ``ANSWER_S``.
         """
-        return await self.within(ANSWER_S, partial(call, *args, **options))
+        return await self.run_within(ANSWER_S, partial(call, *args, **options))
 
-    async def within(self, limit_s: float, call: Callable[[], T]) -> T:
-        """Like ``ask``, with another time limit in seconds."""
+    async def run_within(self, limit_s: float, call: Callable[[], T]) -> T:
+        """Like ``run_with_timeout``, with another time limit in seconds."""
         try:
             async with asyncio.timeout(limit_s):
                 return await asyncio.get_running_loop().run_in_executor(
@@ -77,14 +77,14 @@ class RequestPool:
                 f"{self._component}: {str(error) or f'no answer within {limit_s:g} s'}"
             ) from error
 
-    async def each(self, items: Generator[T]) -> AsyncGenerator[T]:
+    async def iterate(self, items: Generator[T]) -> AsyncGenerator[T]:
         """Yield ``items``, producing each in a thread.
 
-        A slow consumer blocks no thread. Raises as ``ask``.
+        A slow consumer blocks no thread. Raises as ``run_with_timeout``.
         """
         exhausted = object()
         try:
-            while (item := await self.ask(next, items, exhausted)) is not exhausted:
+            while (item := await self.run_with_timeout(next, items, exhausted)) is not exhausted:
                 yield item  # type: ignore[misc]
         finally:
             self._pool.submit(_close, items)

@@ -132,7 +132,7 @@ class JoinGate:
         if token.expires_at <= self._control.clock.now():
             raise JoinTokenError(f"the join token expired at {format_utc(token.expires_at)}")
         if token.issuer:
-            issuer = await THREADS.ask(self._control.users.by_token_id, token.issuer)
+            issuer = await THREADS.run_with_timeout(self._control.users.by_token_id, token.issuer)
         else:  # it was created with the server's own token
             issuer = first_admin(FIRST_ADMIN)
         if issuer is None or not issuer.is_admin:
@@ -143,8 +143,8 @@ class JoinGate:
 
     async def describe(self) -> messages.ServerFacts:
         """Return what a joining machine needs for its checks. Raises Unavailable."""
-        head = (await THREADS.ask(self._running_cluster)).address
-        versions = await THREADS.ask(admission.local_versions)
+        head = (await THREADS.run_with_timeout(self._running_cluster)).address
+        versions = await THREADS.run_with_timeout(admission.local_versions)
         head_host, _ = split_address(head)
         ports = self._probe_ports.open(head_host)
         return messages.ServerFacts(

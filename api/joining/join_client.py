@@ -29,7 +29,7 @@ def request_membership(url: str, token: str, machine: MachineOptions) -> StoredM
     """
     server = PinnedServer(url, token)
     sent_at = time.time()
-    facts = server.ask(messages.FACTS, None, messages.ServerFacts)
+    facts = server.post(messages.FACTS, None, messages.ServerFacts)
     clock_finding = run_check("clock", admission.check_clock, sent_at, facts.time, time.time())
     head_host, _ = split_address(facts.head)
     if head_host in list_local_hosts():
@@ -51,7 +51,7 @@ def request_membership(url: str, token: str, machine: MachineOptions) -> StoredM
             request = messages.JoinRequest(
                 name=name, address=address, ports=ports, failed_checks=failed_names, pledge=pledge
             )
-            verdict = server.ask(messages.JOIN, request, messages.JoinVerdict, source=address)
+            verdict = server.post(messages.JOIN, request, messages.JoinVerdict, source=address)
     except AdmissionError as problem:
         verdict = messages.JoinVerdict(
             problems=[f"address: {problem}; {problem.remedy}"], ray_token=None
@@ -76,7 +76,7 @@ def _check_machine(
     server: PinnedServer, facts: messages.ServerFacts, machine: MachineOptions
 ) -> list[Finding]:
     def ask_server(nonce: str) -> str | None:
-        return server.ask(
+        return server.post(
             messages.STORAGE, messages.StorageChallenge(nonce=nonce), messages.StorageResponse
         ).problem
 

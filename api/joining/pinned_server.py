@@ -68,7 +68,7 @@ class PinnedServer:
             )
         self._token = parsed
 
-    def ask(
+    def post(
         self,
         path: str,
         body: BaseModel | None,

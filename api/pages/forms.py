@@ -29,7 +29,7 @@ async def read_form_fields(request: Request) -> dict[str, str]:
     try:
         if len(data) < body.LARGE_BODY_BYTES:
             return _parse_form(data)
-        return await threads.BODIES.ask(_parse_form, data)
+        return await threads.BODIES.run_with_timeout(_parse_form, data)
     except ValueError as error:
         raise HttpError(
             400, "refused", f"a form must be URL-encoded and have at most {MAX_FIELDS} fields"

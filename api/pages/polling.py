@@ -65,7 +65,7 @@ class PollCache:
         # Cache only pages that need a login.
         if (
             scope.get("method") != "GET"
-            or scope["path"] in auth.OPEN
+            or scope["path"] in auth.OPEN_PATHS
             or not auth.PAGES.match(scope["path"])
         ):
             await self._app(scope, receive, send)

@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncGenerator
 
 from api.http import threads
-from api.http.streaming import ALIVE_S, WAITING, format_sse_event
+from api.http.streaming import ALIVE_S, KEEPALIVE_COMMENT, format_sse_event
 from api.rest.serializers.jobs import serialize_event
 from orchestrator.core.model.entities import Job
 from orchestrator.use_cases import UseCases
@@ -44,7 +44,7 @@ async def stream_job_events(use_cases: UseCases, job_id: str, since: int) -> Asy
         else:
             if time.monotonic() - sent_at >= ALIVE_S:
                 sent_at = time.monotonic()
-                yield WAITING.encode()
+                yield KEEPALIVE_COMMENT.encode()
             await asyncio.sleep(POLL_S)
 
 

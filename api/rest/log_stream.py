@@ -21,7 +21,7 @@ from itertools import accumulate
 from operator import itemgetter
 
 from api.http import threads
-from api.http.streaming import ALIVE_S, WAITING, format_sse_event
+from api.http.streaming import ALIVE_S, KEEPALIVE_COMMENT, format_sse_event
 from api.http.timestamps import format_log_time
 from api.rest.serializers.jobs import describe_protection
 from keepstep.common.formatting.log_lines import NO_TIME, label_line
@@ -178,7 +178,7 @@ async def stream_logs(
     pool = threads.get_logs_pool(job.spec.checkpoint.storage)
     start_cursors = {}
     if not since:
-        start_cursors = await pool.ask(
+        start_cursors = await pool.run_with_timeout(
             _find_start_cursors, logs, wanted, attempt, wanted.tail, job.spec.resources.world_size
         )
     cursor = since or _oldest_cursor(start_cursors)
@@ -194,14 +194,18 @@ async def stream_logs(
                 yield _format_job_event("job", job, plain)
         if cursor is None:  # the job had no logs so far
             cursor = _oldest_cursor(
-                await pool.ask(_find_start_cursors, logs, wanted, attempt, tail=None, world_size=0)
+                await pool.run_with_timeout(
+                    _find_start_cursors, logs, wanted, attempt, tail=None, world_size=0
+                )
             )
-        later_generations = await pool.ask(_list_later_generations, logs, cursor)
+        later_generations = await pool.run_with_timeout(_list_later_generations, logs, cursor)
         # If nothing more can come in this generation, send its unfinished lines too.
         flush = not expects_more or has_waited_for_late_output or len(later_generations) > 1
         has_sent = False
         if cursor is not None:
-            async for data in pool.each(_read_new_output(logs, wanted.rank, cursor, flush, plain)):
+            async for data in pool.iterate(
+                _read_new_output(logs, wanted.rank, cursor, flush, plain)
+            ):
                 has_sent = True
                 yield data
         if has_sent:
@@ -220,7 +224,7 @@ async def stream_logs(
             has_waited_for_late_output = bool(later_generations)
             if time.monotonic() - sent_at >= ALIVE_S:
                 sent_at = time.monotonic()
-                yield b"" if plain else WAITING.encode()
+                yield b"" if plain else KEEPALIVE_COMMENT.encode()
 
 
 def _oldest_cursor(cursors: dict[tuple[int, int], LogStreamCursor]) -> LogStreamCursor | None:

@@ -41,7 +41,7 @@ PARSING = threads.RequestPool("job-files", 2, "server")
 # The defaults of curl and others.
 GENERIC_TYPES = ("application/x-www-form-urlencoded", "application/octet-stream", "text/plain")
 USAGE = "send `-F spec=@job.yaml -F code=@code.zip`"
-TOO_LARGE = f"has more than {body.MAX_JSON} bytes; put long text into a file of the code"
+TOO_LARGE = f"has more than {body.MAX_JSON_BYTES} bytes; put long text into a file of the code"
 PARTS = {
     "spec": "The job file, in YAML or JSON.",
     "code": (
@@ -90,19 +90,21 @@ async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
     try:
         _check_parts(form)
         job_file_bytes = await _read_part(form["spec"])
-        fields = await PARSING.ask(_parse_job_file, job_file_bytes)
+        fields = await PARSING.run_with_timeout(_parse_job_file, job_file_bytes)
         upload = form.get("code")
         if not isinstance(upload, UploadFile):
-            yield JobSubmission(await PARSING.ask(validate_spec, fields))
+            yield JobSubmission(await PARSING.run_with_timeout(validate_spec, fields))
             return
         if fields.get("bundle") is not None:
             raise _field_error("bundle", "give either bundle or the form's `code`, not both")
         fields.pop("working_dir", None)  # the uploaded code takes its place
         async with stage_code(upload.file) as code:
-            spec = await PARSING.ask(validate_spec, fields | {"bundle": code.sha256})
+            spec = await PARSING.run_with_timeout(validate_spec, fields | {"bundle": code.sha256})
             secret_field = find_written_secret(fields)
             if secret_field:
-                await PARSING.ask(_refuse_packed_job_file, job_file_bytes, secret_field, code)
+                await PARSING.run_with_timeout(
+                    _refuse_packed_job_file, job_file_bytes, secret_field, code
+                )
             yield JobSubmission(spec, code)
     finally:
         await form.close()
@@ -115,7 +117,7 @@ async def stage_code(upload: IO[bytes]) -> AsyncIterator[StagedBundle]:
     Raises BadBundleError, Unavailable.
     """
     with tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
-        yield await threads.UPLOADS.within(STORE_S, partial(stage_bundle, upload, file))
+        yield await threads.UPLOADS.run_within(STORE_S, partial(stage_bundle, upload, file))
 
 
 async def store_code(use_cases: UseCases, code: StagedBundle) -> None:
@@ -128,8 +130,8 @@ async def store_code(use_cases: UseCases, code: StagedBundle) -> None:
         with use_cases.storage_quota.storing(code.sha256, code.path.stat().st_size):
             use_cases.bundles.store(code.sha256, code.path)
 
-    await threads.UPLOADS.within(STORE_S, store)
-    await threads.BUNDLES.ask(use_cases.ownership.sent, code.sha256)
+    await threads.UPLOADS.run_within(STORE_S, store)
+    await threads.BUNDLES.run_with_timeout(use_cases.ownership.record_content_sent, code.sha256)
 
 
 def validate_spec(fields: dict[str, Any]) -> JobSpec:
@@ -138,7 +140,7 @@ def validate_spec(fields: dict[str, Any]) -> JobSpec:
     # Piece by piece, because YAML aliases can repeat a long text very often.
     for piece in json.JSONEncoder().iterencode(fields):
         data += piece.encode()
-        if len(data) > body.MAX_JSON:
+        if len(data) > body.MAX_JSON_BYTES:
             raise _field_error("", TOO_LARGE)
     return body.validate_body(JobSpec, data)
 
@@ -149,7 +151,7 @@ async def _read_spec(request: Request) -> JobSpec:
     media_type = body.media_type(request)
     is_unlabeled = media_type in GENERIC_TYPES
     if media_type.endswith("yaml") or (is_unlabeled and not data.lstrip().startswith(b"{")):
-        return await PARSING.ask(lambda: validate_spec(_parse_job_file(data)))
+        return await PARSING.run_with_timeout(lambda: validate_spec(_parse_job_file(data)))
     return await body.parse_json(JobSpec, data)
 
 
@@ -185,11 +187,11 @@ async def _read_part(part: UploadFile | str) -> bytes:
     if isinstance(part, str):
         return part.encode(errors="surrogatepass")
     await part.seek(0)
-    return await part.read(body.MAX_JSON + 1)  # one byte more shows that it is too large
+    return await part.read(body.MAX_JSON_BYTES + 1)  # one byte more shows that it is too large
 
 
 def _parse_job_file(data: bytes | bytearray) -> dict[str, Any]:
-    if len(data) > body.MAX_JSON:
+    if len(data) > body.MAX_JSON_BYTES:
         raise HttpError(413, "body_too_large", f"spec: {TOO_LARGE}")
     try:
         return job_file.parse_job_file(data.decode("utf-8-sig"), "spec")

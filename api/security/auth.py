@@ -28,7 +28,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from api.http import connections, errors, threads
 from api.http.request_limits import (
     MAX_REFUSALS,
-    RESERVE,
+    RESERVE_MEMORY_KEY,
     ConnectionLimiter,
     MemoryLimiter,
     RefusalCounter,
@@ -45,7 +45,7 @@ from orchestrator.principal import Principal
 
 log = logging.getLogger(__name__)
 SINGLE_SIGN_ON = "/login/sso"
-OPEN = frozenset(
+OPEN_PATHS = frozenset(
     {
         "/healthz",
         "/readyz",
@@ -65,9 +65,9 @@ PRINCIPAL = "keepstep.principal"  # key in the scope of an authenticated request
 ISSUER = "keepstep.issuer"
 STATUS = "keepstep.status"  # key in the scope of an audited request, once its answer begins
 LOGOUT = "/logout"
-READS = ("GET", "HEAD")
+READ_METHODS = ("GET", "HEAD")
 # A browser's next request would wait behind the body that we do not read.
-CLOSE = {"Connection": "close"}
+CLOSE_HEADERS = {"Connection": "close"}
 RECHECK_S = 5.0
 REFUSING_ERRORS = (Unavailable, ForbiddenError, errors.HttpError)
 _AUDIT = threads.RequestPool("audit", 4, "database")
@@ -104,7 +104,11 @@ class AuthMiddleware:
         self._refusals = RefusalCounter()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] == "lifespan" or scope["path"] in OPEN or scope["path"].startswith(ASSETS):
+        if (
+            scope["type"] == "lifespan"
+            or scope["path"] in OPEN_PATHS
+            or scope["path"].startswith(ASSETS)
+        ):
             await self._app(scope, receive, send)
             return
         if scope["path"] in JOIN_PATHS:
@@ -169,7 +173,9 @@ class AuthMiddleware:
         """
         max_connections = request.app.state.control.user_limits.connections
         until_answered.enter_context(self._connections.admit(principal, max_connections))
-        request.scope[RESERVE] = until_answered.enter_context(self._memory.admit(principal))
+        request.scope[RESERVE_MEMORY_KEY] = until_answered.enter_context(
+            self._memory.admit(principal)
+        )
         until_answered.enter_context(threads.use_threads_of(principal))
 
     def _count_refusal(self, scope: Scope, action: str) -> None:
@@ -182,7 +188,7 @@ async def _build_refusal(request: Request, error: Exception) -> Response:
     """Call the application's handler for ``error``, which does not cover middleware by itself."""
     error_type = next(kind for kind in REFUSING_ERRORS if isinstance(error, kind))
     response = cast(Response, await request.app.exception_handlers[error_type](request, error))
-    response.headers.update(CLOSE)
+    response.headers.update(CLOSE_HEADERS)
     return response
 
 
@@ -195,11 +201,11 @@ async def _identify(request: Request) -> Principal | Response:
         if principal:
             return principal
     elif principal := await _find_session_user(request):
-        if request.method in READS or sessions.is_same_origin(request.headers):
+        if request.method in READ_METHODS or sessions.is_same_origin(request.headers):
             return principal
         detail = "a session permits changes only from KeepStep's own pages; send the token instead"
-        return errors.problem_response(403, "cross_origin", detail, headers=CLOSE)
-    elif wants_page(request) and (request.method in READS or "origin" in request.headers):
+        return errors.problem_response(403, "cross_origin", detail, headers=CLOSE_HEADERS)
+    elif wants_page(request) and (request.method in READ_METHODS or "origin" in request.headers):
         # It is a browser without a session. Browsers send Origin with every form.
         if verifier.sessions.cookie in request.cookies:  # a forged cookie is a guess too
             await verifier.refuse(request, "")
@@ -255,7 +261,7 @@ def _collect_audit_facts(
 ) -> dict[str, str]:
     """Return the fields that complete an audit entry: the route's, and the code of a refusal."""
     facts = principal.facts or {}
-    refusal_code = request.scope.get(errors.CODE)
+    refusal_code = request.scope.get(errors.REFUSAL_CODE_KEY)
     if refusal_code is None:
         return facts
     return facts | {"detail": f"{facts.get('detail', entry.detail)}: {refusal_code}"}
@@ -324,7 +330,7 @@ def _recheck_after_body(request: Request, principal: Principal, receive: Receive
             )
         return message
 
-    return receive if request.method in READS else receive_and_check
+    return receive if request.method in READ_METHODS else receive_and_check
 
 
 @contextmanager
@@ -334,7 +340,7 @@ def _cancel_on_revocation(request: Request, principal: Principal) -> Iterator[No
     """
     answer_task = asyncio.current_task()
     # The server's own token cannot be revoked, and ``_recheck_after_body`` covers changes.
-    if principal.token is None or request.method not in READS or answer_task is None:
+    if principal.token is None or request.method not in READ_METHODS or answer_task is None:
         yield
         return
 
@@ -343,7 +349,7 @@ def _cancel_on_revocation(request: Request, principal: Principal) -> Iterator[No
             await asyncio.sleep(RECHECK_S)
             with suppress(Unavailable):
                 users = credentials.get_verifier(request).users
-                current = await credentials.LOOKUPS.ask(users.by_token_id, token_id)
+                current = await credentials.LOOKUPS.run_with_timeout(users.by_token_id, token_id)
                 if current != principal:
                     answer_task.cancel()
 
@@ -356,8 +362,8 @@ def _cancel_on_revocation(request: Request, principal: Principal) -> Iterator[No
 
 def _redirect_to_login(request: Request) -> Response:
     """Send the browser to the login form. After a GET, it returns to this page from there."""
-    if request.method not in READS:
-        return RedirectResponse(connections.LOGIN, 303, CLOSE)
+    if request.method not in READ_METHODS:
+        return RedirectResponse(connections.LOGIN, 303, CLOSE_HEADERS)
     next_path = (request.scope["raw_path"] + b"?" + request.scope["query_string"]).removesuffix(
         b"?"
     )

@@ -62,7 +62,7 @@ class CredentialVerifier:
         secret = given.decode("latin-1")
         if not SECRET.fullmatch(secret):  # it cannot be a user's token, so spare the database
             return None
-        return await LOOKUPS.ask(self.users.by_secret, secret)
+        return await LOOKUPS.run_with_timeout(self.users.by_secret, secret)
 
     async def verify_ticket(self, request: Request, ticket_id: str) -> Principal | None:
         """Return the user of a session or a login link.
@@ -72,10 +72,10 @@ class CredentialVerifier:
         token_id = sessions.ticket_token_id(ticket_id)
         if not token_id:  # the server's own token has started it
             return first_admin(client_address(request))
-        return await LOOKUPS.ask(self.users.by_token_id, token_id)
+        return await LOOKUPS.run_with_timeout(self.users.by_token_id, token_id)
 
     async def verify_session(self, request: Request) -> Principal | None:
-        session = await self.sessions.active(request)
+        session = await self.sessions.read_active(request)
         return None if session is None else await self.verify_ticket(request, session)
 
     async def record_login(self, request: Request, principal: Principal, how: str) -> None:
@@ -90,7 +90,7 @@ class CredentialVerifier:
             token=token_id,
             status=303,
         )
-        await LOOKUPS.ask(self.audit.add, entry)
+        await LOOKUPS.run_with_timeout(self.audit.add, entry)
 
     async def refuse(self, request: Request, why: str) -> None:
         """Log a refused request and make its sender wait.
@@ -133,7 +133,7 @@ class CredentialVerifier:
 
     async def _add_failure_entry(self, address: str, why: str) -> None:
         with suppress(Unavailable):  # the server's log has it too
-            await _FAILURES.ask(
+            await _FAILURES.run_with_timeout(
                 self.audit.add,
                 AuditRecord(
                     self.clock.now(), "", "LoginFailed", detail=why, address=address, status=401

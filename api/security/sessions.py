@@ -82,7 +82,7 @@ class SessionManager(TicketSigner):
         """
         return self.read_ticket_id(request.cookies.get(self.cookie, ""))
 
-    async def active(self, request: Request) -> str | None:
+    async def read_active(self, request: Request) -> str | None:
         """Return the id of the request's session; None if it is invalid or has signed out.
 
         The database is asked about each session once per ``RECHECK_S``. Raises Unavailable.
@@ -94,7 +94,7 @@ class SessionManager(TicketSigner):
         # The set may be replaced during the query, and a late answer must not enter the new one.
         verified_sessions = self._verified_sessions
         if session is not None and session not in verified_sessions:
-            has_signed_out = await THREADS.ask(self._store.is_ticket_used, session)
+            has_signed_out = await THREADS.run_with_timeout(self._store.is_ticket_used, session)
             if has_signed_out:
                 return None
             verified_sessions.add(session)
@@ -108,7 +108,7 @@ class SessionManager(TicketSigner):
         """End the request's session, for every copy of its cookie. Raises Unavailable."""
         session = self.read(request)
         if session:
-            await THREADS.ask(self._store.use_ticket, session, self._clock.now())
+            await THREADS.run_with_timeout(self._store.use_ticket, session, self._clock.now())
             self._verified_sessions = set()
 
 

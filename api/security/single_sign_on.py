@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from api.http import connections
 from api.security.auth import SINGLE_SIGN_ON
-from keepstep.client.transport import CERTIFICATES
+from keepstep.client.transport import CERTIFICATE_VARIABLES
 from orchestrator.errors import Unavailable
 from orchestrator.settings import ServerSettings
 
@@ -38,7 +38,7 @@ def _load_authorities() -> ssl.SSLContext:
     request. That stops the whole server for 50 ms, and anyone can send such requests.
     """
     context = httpx.create_ssl_context()
-    if not any(map(os.environ.get, CERTIFICATES)):
+    if not any(map(os.environ.get, CERTIFICATE_VARIABLES)):
         context.load_default_certs()
     return context
 
@@ -71,9 +71,10 @@ class OidcProvider:
         )
 
     def slot(self) -> asyncio.Semaphore:
-        """Return the semaphore to hold during ``begin`` and ``email``, which limits sign-ins.
+        """Return the semaphore that limits sign-ins. Raises Unavailable if none is free.
 
-        Each may hold a socket long after its client has left. Raises Unavailable if none is free.
+        Hold it during ``redirect_to_provider`` and ``fetch_verified_email``. Each may hold a socket
+        long after its client has left.
         """
         if self._slots.locked():
             raise Unavailable(
@@ -82,7 +83,7 @@ class OidcProvider:
             )
         return self._slots
 
-    async def begin(self, request: Request) -> Response:
+    async def redirect_to_provider(self, request: Request) -> Response:
         """Send the browser to the provider. Raises Unavailable."""
         base_url = request.base_url
         # A client that fakes this only breaks its own login.
@@ -98,7 +99,7 @@ class OidcProvider:
             ) from error
         return response
 
-    async def email(self, request: Request) -> str:
+    async def fetch_verified_email(self, request: Request) -> str:
         """Return the verified address of the user whom the provider has sent back.
 
         Raises SignInError.

@@ -75,13 +75,13 @@ class HttpServer(uvicorn.Server):
         for listener in sockets or ():
             _set_port_sharing(listener, shared=True)
             with _explain_listen_errors(*listener.getsockname()[:2]):
-                listener.listen(connections.QUEUE)
+                listener.listen(connections.KERNEL_BACKLOG)
                 # Another server may have started at the same time.
                 port_guard.refuse_other_listeners(listener)
         await super().startup(sockets)
         for listener in sockets or ():
             # asyncio has just set the backlog to its limit of accepts per pass, so raise it again.
-            listener.listen(connections.QUEUE)
+            listener.listen(connections.KERNEL_BACKLOG)
         self._ready()
 
     @property

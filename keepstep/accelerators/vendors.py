@@ -19,7 +19,7 @@ class GpuVendor:
     """The facts about one GPU vendor."""
 
     # The attribute of ``torch.version`` that PyTorch sets when it is built for this vendor.
-    build: str
+    torch_version_attribute: str
 
     # -- which GPUs a process sees
     visible: str  # the variable that lists them
@@ -35,7 +35,7 @@ class GpuVendor:
     # A device file that only a started runtime keeps open. It is None if we can count GPUs instead:
     # that call fails before the start, and starts nothing.
     runtime_file: str | None = None
-    queues: str  # the variable that limits the hardware queues of a process
+    hardware_queues_variable: str  # the variable that limits the hardware queues of a process
     # Page-lock host memory, given its address and size in bytes. Raises RuntimeError. On ROCm,
     # PyTorch maps these calls to HIP.
     lock_pages: Callable[[int, int], None] = cudart.lock_pages
@@ -51,13 +51,13 @@ class GpuVendor:
 
 
 NVIDIA = GpuVendor(
-    build="cuda",
+    torch_version_attribute="cuda",
     visible="CUDA_VISIBLE_DEVICES",
     none_visible="",
     takes_uuids=True,
     numbering=(("CUDA_DEVICE_ORDER", "PCI_BUS_ID"),),  # by default, CUDA puts the fastest first
     driver=("libcuda.so.1", "cuInit", "cuDeviceGetCount", "cuGetErrorString"),
-    queues="CUDA_DEVICE_MAX_CONNECTIONS",
+    hardware_queues_variable="CUDA_DEVICE_MAX_CONNECTIONS",
     errors=(
         texts.KEEPSTEP,
         texts.CUDA,
@@ -74,13 +74,13 @@ NVIDIA = GpuVendor(
     logs_xids=True,
 )
 AMD = GpuVendor(
-    build="hip",
+    torch_version_attribute="hip",
     visible="HIP_VISIBLE_DEVICES",
     none_visible="-1",  # its runtime treats an empty value as unset
     also_visible=("ROCR_VISIBLE_DEVICES",),
     driver=("libamdhip64.so", "hipInit", "hipGetDeviceCount", "hipDrvGetErrorString"),
     runtime_file="/dev/kfd",
-    queues="GPU_MAX_HW_QUEUES",
+    hardware_queues_variable="GPU_MAX_HW_QUEUES",
     errors=(
         texts.KEEPSTEP,
         texts.HIP,

@@ -190,7 +190,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
             "user": user,
             "label": [*labels] or None,
         }
-        jobs = self._server.every("/jobs", limit=min(limit or PAGE, PAGE), **filters)
+        jobs = self._server.iter_items("/jobs", limit=min(limit or PAGE, PAGE), **filters)
         return [*islice(jobs, limit)]
 
     def get(self, job: str) -> Job:
@@ -222,7 +222,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
     def _list_all(self, job: str, resource: str) -> Sequence[Any]:
         """Return the items of all pages of a job's list, such as "attempts"."""
-        return [*self._server.every(_job_path(job, resource), limit=PAGE)]
+        return [*self._server.iter_items(_job_path(job, resource), limit=PAGE)]
 
     # Metrics
 
@@ -239,7 +239,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         Steps are merged into at most ``points`` (default 500) with mean, min and max.
         """
         return [
-            *self._server.every(
+            *self._server.iter_items(
                 _job_path(job, "metrics"),
                 names=names,
                 from_step=from_step,
@@ -252,7 +252,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         self, job: str, names: Sequence[str] = (), from_step: int = 0
     ) -> Iterator[Metric]:
         """Yield every stored value. A metric may come in several pieces, oldest first."""
-        return self._server.every(
+        return self._server.iter_items(
             _job_path(self.get(job)["id"], "metrics", "values"), names=names, from_step=from_step
         )
 
@@ -495,7 +495,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
     def stacks(self, job: str) -> Sequence[Stack]:
         """Return what the ranks do now. Ranks with equal stacks share one item."""
-        return [*self._server.every(_job_path(job, "stacks"))]
+        return [*self._server.iter_items(_job_path(job, "stacks"))]
 
     def exec(
         self,
@@ -682,7 +682,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
 
         ``path``: only this file or folder.
         """
-        return [*self._server.every(_job_path(job, "files"), path=path, limit=5000)]
+        return [*self._server.iter_items(_job_path(job, "files"), path=path, limit=5000)]
 
     def download(
         self,
@@ -712,7 +712,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
             server=lambda: self._server,
             route=_job_path(job_id, "files"),
             progress=lambda done_bytes: progress(done_bytes, total_bytes),
-            top=trusted_folder,
+            trusted_folder=trusted_folder,
         )
         return {
             Path(folder, path): downloader.fetch(file, Path(folder, path))

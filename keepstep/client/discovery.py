@@ -46,7 +46,7 @@ class ServerRecord:
     certificate: str = ""  # path, if it serves TLS
 
     @property
-    def lives(self) -> bool:
+    def is_running(self) -> bool:
         """Whether the process that wrote the record still runs."""
         try:
             return process_start_time(self.pid) == self.started_at
@@ -170,7 +170,7 @@ def find_server(
     if record is None and (folder / MEMBERSHIP_FILE).exists():
         remedy = "run this command on the first machine, or sign in here with `keepstep login URL`"
         raise ServerDown("this machine is a node, and has no login for its server", remedy=remedy)
-    if record is None or not record.lives:
+    if record is None or not record.is_running:
         raise ServerDown(f"no server runs on the state folder {folder}")
     token = token or record.token or read_stored_token(folder)
     if not token:

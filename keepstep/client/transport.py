@@ -27,10 +27,10 @@ TRIES = 4
 PEM_END = "-----END CERTIFICATE-----"
 PREFIX = "/api/v1"
 CHUNK = 256 * 1024
-PATIENT = httpx.Timeout(5.0, read=None)
+NO_READ_TIMEOUT = httpx.Timeout(5.0, read=None)
 # As httpx reads them.
-PROXIES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY")
-CERTIFICATES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
+PROXY_VARIABLES = ("HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY")
+CERTIFICATE_VARIABLES = ("SSL_CERT_FILE", "SSL_CERT_DIR")
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class HttpTransport:
         # A proxy from the environment may not reach a server that is on this machine, or that has
         # its own certificate.
         connects_directly = bool(certificate) or urlsplit(address).hostname in LOOPBACK
-        self._proxy_variables = [] if connects_directly else _list_set_variables(PROXIES)
+        self._proxy_variables = [] if connects_directly else _list_set_variables(PROXY_VARIABLES)
         headers = {"Authorization": f"Bearer {token}"}
         if reason:
             headers[REASON_HEADER] = quote(reason[:500], errors="replace")
@@ -94,7 +94,7 @@ class HttpTransport:
                     f"{certificate} is not a readable PEM certificate ({error}); "
                     "copy it from the server again"
                 ) from error
-            names = ", ".join(_list_set_variables(CERTIFICATES)) or "certificates"
+            names = ", ".join(_list_set_variables(CERTIFICATE_VARIABLES)) or "certificates"
             raise SettingsError(
                 f"{names}: cannot be read as certificates in PEM format ({error}); "
                 "correct or unset it"
@@ -178,7 +178,7 @@ class HttpTransport:
     def delete(self, path: str, timeout: float = 300.0) -> None:
         self._send("DELETE", path, tries=1, timeout=timeout)
 
-    def every(self, path: str, /, **params: Any) -> Iterator[Any]:
+    def iter_items(self, path: str, /, **params: Any) -> Iterator[Any]:
         """Yield all items of a paginated list, and fetch each page when it is needed."""
         cursor = None
         while True:
@@ -222,7 +222,7 @@ class HttpTransport:
 
     def download(self, path: str, into: IO[bytes]) -> None:
         """Write the body as it comes. Raises ServerDown where it breaks off."""
-        with self._stream(path, timeout=PATIENT) as response:
+        with self._stream(path, timeout=NO_READ_TIMEOUT) as response:
             for chunk in response.iter_bytes():
                 into.write(chunk)
 
@@ -246,7 +246,7 @@ class HttpTransport:
         if since:
             headers["Last-Event-ID"] = since
         with self._stream(
-            path, params=_drop_none_values(params), headers=headers, timeout=PATIENT
+            path, params=_drop_none_values(params), headers=headers, timeout=NO_READ_TIMEOUT
         ) as response:
             yield from _parse_events(response.iter_lines())
 

@@ -40,7 +40,7 @@ class PythonProgram:
         switch = [f"-{letter}" for letter, kind in KINDS.items() if letter and kind == self.kind]
         return [self.interpreter, *self.flags, *switch, *self.argv]
 
-    def path0(self) -> str | None:
+    def first_path_entry(self) -> str | None:
         """Return the entry that Python would put first in ``sys.path``, or None."""
         script = self.argv[0]
         if self.kind == "script" and _holds_modules(script):
@@ -60,7 +60,7 @@ class PythonProgram:
         sys.modules["__main__"] = main
         sys.orig_argv = self.command
         sys.argv = list(self.argv)
-        first_path_entry = self.path0()
+        first_path_entry = self.first_path_entry()
         if first_path_entry is not None:
             sys.path.insert(0, first_path_entry)
         if self.kind == "code":

@@ -13,12 +13,13 @@ from keepstep.protocol.rank_config import RankConfig, read_environment
 from keepstep.protocol.report import RankPhase
 from keepstep.protocol.status_page import StatusPage, StatusView
 
-COUNTING = "keepstep.frameworks.pytorch.monitoring.step_counter"  # loaded only with PyTorch
+# Loaded only with PyTorch.
+STEP_COUNTER_MODULE = "keepstep.frameworks.pytorch.monitoring.step_counter"
 # Name of the attached state of a stage that comes after a training without snapshots.
 FOLLOWS_STEP_DOWN = "follows_step_down"
 # The kernel's ids of the threads that run a training without snapshots, while the status page shows
 # another training.
-stepped_aside: set[int] = set()
+unprotected_thread_ids: set[int] = set()
 
 
 class ProtectionTooLow(Exception):
@@ -70,7 +71,7 @@ def require_protection(report: ProtectionReport) -> None:
     ``report`` describes the level that it gets. Raises ProtectionTooLow.
     """
     environment = read_environment()
-    if environment.shm is None or threading.get_native_id() in stepped_aside:
+    if environment.shm is None or threading.get_native_id() in unprotected_thread_ids:
         return
     files = NodeFiles(environment.shm)
     rank = environment.place.rank

@@ -11,14 +11,14 @@ from keepstep.dataloading.batch_tracker import BatchTracker
 class LoaderPosition(ABC):
     """How far training has come in one loader. Batches that wait in a prefetcher do not count."""
 
-    feed: BatchTracker
+    tracker: BatchTracker
 
     @abstractmethod
     def is_between_epochs(self) -> bool:
         """Return whether training has used none or all of the current epoch's batches."""
 
     @abstractmethod
-    def has_common_ends(self, world_size: int) -> bool:
+    def has_common_epoch_ends(self, world_size: int) -> bool:
         """Return whether epochs end at the same step on all ranks."""
 
     def is_endless(self) -> bool:

@@ -15,7 +15,11 @@ from typing import Any
 
 from keepstep.dataloading import thread_handover
 from keepstep.dataloading.prefetch_depth import COMPARED_STEPS, PrefetchDepth
-from keepstep.dataloading.random_draws import AHEAD, global_generator_states, has_drawn
+from keepstep.dataloading.random_draws import (
+    PREFETCHER_DRAWS_WARNING,
+    global_generator_states,
+    has_drawn,
+)
 
 REMEMBERED_USED_BATCHES = 16  # we keep the positions of this many batches behind training
 _CONSEQUENCE = "so a restart may skip or repeat samples"
@@ -30,7 +34,7 @@ UNKNOWN_DEPTH_WARNING = (
     "State that number before run.restore with keepstep.data.set_prefetch_depth({name}, N). "
     "Without a prefetcher, it is 0"
 )
-EARLY = (
+READ_BEFORE_RESTORE_WARNING = (
     f"The script began to read {{name}} before run.restore, {_CONSEQUENCE}. "
     "Create iterators, prefetchers and threads after run.restore"
 )
@@ -52,10 +56,10 @@ class BatchTracker:
         self.warn = warn
         self.order_warning: str | None = None  # see ``check_order``
         self.handed_out = 0  # how many batches the source has produced
-        self.trained = 0  # the last batch that training has used
+        self.last_trained_batch = 0  # the last batch that training has used
         self.depth = PrefetchDepth()
 
-        self.threaded = False  # a thread other than the training thread has fetched
+        self.is_threaded = False  # a thread other than the training thread has fetched
         self._training_thread_fetches = False
         self._pid = os.getpid()
         self._training_thread = get_ident()
@@ -87,7 +91,7 @@ class BatchTracker:
 
         False once we know that training uses each batch as soon as it is handed out.
         """
-        return self.threaded or self.depth.is_counting or bool(self.depth.value)
+        return self.is_threaded or self.depth.is_counting or bool(self.depth.value)
 
     @property
     def is_guessed(self) -> bool:
@@ -96,16 +100,22 @@ class BatchTracker:
     @property
     def may_clear_up(self) -> bool:
         """Whether the position is a guess that the next steps may settle."""
-        is_running_empty = self._source_was_exhausted and self.trained < self._received_at_last_step
+        is_running_empty = (
+            self._source_was_exhausted and self.last_trained_batch < self._received_at_last_step
+        )
         return is_running_empty or 0 < self._guessed_steps <= COMPARED_STEPS
 
     @property
     def oldest_needed(self) -> int:
         """The first batch whose position a snapshot may still ask for.
 
-        While the depth is unknown, ``trained`` may go back.
+        While the depth is unknown, ``last_trained_batch`` may go back.
         """
-        return self.trained - REMEMBERED_USED_BATCHES - max(self.depth.counts, default=0)
+        return (
+            self.last_trained_batch
+            - REMEMBERED_USED_BATCHES
+            - max(self.depth.first_fetch_counts, default=0)
+        )
 
     def needs_history(self) -> bool:
         """Return whether the caller must remember the source's position after each batch.
@@ -132,7 +142,7 @@ class BatchTracker:
             self._training_thread_fetches = True
             self._note_draws(number)
         else:
-            self.threaded = True
+            self.is_threaded = True
             thread_handover.note_arrival(self._receive, number)
         self._receive(number, in_order=False)
 
@@ -146,7 +156,7 @@ class BatchTracker:
             if batch_number == 1:
                 self._drew_for_first_batch = True
             self._drew_before_second_batch = True
-        if batch_number > 1 or self.threaded:
+        if batch_number > 1 or self.is_threaded:
             self._initial_rng_states = None
 
     def end(self) -> None:
@@ -173,7 +183,7 @@ class BatchTracker:
         if number > newest:
             self._newest_batch_by_thread[thread] = number
             # Another thread has handed the first batch over to training.
-            if is_training_thread and self.threaded and self._initial_rng_states is not None:
+            if is_training_thread and self.is_threaded and self._initial_rng_states is not None:
                 self._note_draws(batch_number=1)
 
     def used(self) -> int:
@@ -191,8 +201,8 @@ class BatchTracker:
             return self.handed_out
         if self.changed_since_step():
             received = self._newest_batch_by_thread[self._training_thread]
-            return max(self.trained, received - (self.depth.value or 0))
-        return self.trained
+            return max(self.last_trained_batch, received - (self.depth.value or 0))
+        return self.last_trained_batch
 
     def passed(self) -> int:
         """Like ``used``, but an epoch counts as over once its last batch has arrived.
@@ -233,12 +243,12 @@ class BatchTracker:
             self.only_whole_passes = False
 
         if not self.may_lag:
-            self.trained = received
+            self.last_trained_batch = received
             if self.is_guessed:
                 self._guessed_steps += 1
-        elif self.threaded and not received:
+        elif self.is_threaded and not received:
             # The batches come another way than through a queue. Guess one batch per step.
-            self.trained = min(self.trained + 1, self.handed_out)
+            self.last_trained_batch = min(self.last_trained_batch + 1, self.handed_out)
             self._guessed_steps += 1
         elif received:
             self._measure_prefetch_depth(received, is_idle)
@@ -263,7 +273,7 @@ class BatchTracker:
         is_exhausted = received in self._pass_end_batches
         was_left_unused = not fetched and (is_idle or self._first_step_fetched_nothing)
         repeats_whole_pass = fetched > 0 and self._source_was_exhausted and self.only_whole_passes
-        is_first_count = not depth.counts
+        is_first_count = not depth.first_fetch_counts
         if (was_left_unused or repeats_whole_pass) and not depth.value:
             # It is something like validation data, for which no prefetcher holds batches.
             depth.counted = 0
@@ -285,30 +295,30 @@ class BatchTracker:
         self._pass_end_batches.difference_update(old_ends)
 
     def _advance_trained_batch(self, received: int) -> bool:
-        """Set ``trained`` after a step. Return whether it is certain rather than a guess.
+        """Set ``last_trained_batch`` after a step. Return whether it is certain, not a guess.
 
         ``received`` is the newest batch that has reached the training thread.
         """
         depth = self.depth.value
-        step_sizes = self.depth.sizes
+        step_sizes = self.depth.batches_per_step
         if depth is None:
-            self.trained = received
+            self.last_trained_batch = received
             # After whole passes, no batch can wait in a prefetcher.
             has_fetched = received > self._received_at_last_step
             return self.only_whole_passes and has_fetched and not self.is_guessed
         if not self._source_was_exhausted:
-            self.trained = max(0, received - depth)
+            self.last_trained_batch = max(0, received - depth)
             return True
         # The prefetcher runs empty, so steps use batches without fetching any.
         smallest_step_size = min(step_sizes - {0}, default=1)
-        estimate = max(received - depth, self.trained + smallest_step_size)
-        self.trained = min(received, estimate)
-        return self.trained == received or len(step_sizes) == 1
+        estimate = max(received - depth, self.last_trained_batch + smallest_step_size)
+        self.last_trained_batch = min(received, estimate)
+        return self.last_trained_batch == received or len(step_sizes) == 1
 
     def _warn_about_draws(self) -> None:
         """Warn once if a prefetcher draws random numbers ahead of training."""
         depth = self.depth.value or 0
-        if self.threaded or depth > 1:
+        if self.is_threaded or depth > 1:
             prefetcher_drew = self._drew_before_second_batch
         else:
             # With a depth of 1, the loop itself may draw before the second batch, as for dropout.
@@ -317,4 +327,4 @@ class BatchTracker:
         if prefetcher_drew and not self.is_guessed and is_training_data:
             self._drew_for_first_batch = False
             self._drew_before_second_batch = False
-            self.warn(AHEAD)
+            self.warn(PREFETCHER_DRAWS_WARNING)

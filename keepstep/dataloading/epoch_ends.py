@@ -22,7 +22,7 @@ class EpochEndTracker:
     def __init__(self, parts: Mapping[str, Any], world_size: int) -> None:
         # This keeps a replaced loader alive, because its position may hold it only weakly.
         self._loaders = _index_by_position(parts)
-        self._sources = [each for each in self._loaders if each.has_common_ends(world_size)]
+        self._sources = [each for each in self._loaders if each.has_common_epoch_ends(world_size)]
         self._was_between_epochs = self._read_between_epochs()
         self._epoch_ends_in_a_row = 0
         self._should_stop_was_called = False  # since the newest step

@@ -37,8 +37,10 @@ class PrefetchDepth:
         self.stated: int | None = None
         self.restored: int | None = None
         self.counted: int | None = None
-        self.counts: list[int] = []  # how many batches each of the first steps has fetched
-        self.sizes: set[int] = set()  # the numbers of batches that steps have used
+        self.first_fetch_counts: list[
+            int
+        ] = []  # how many batches each of the first steps has fetched
+        self.batches_per_step: set[int] = set()  # the numbers of batches that steps have used
         self.is_counting = True
 
     @property
@@ -53,7 +55,7 @@ class PrefetchDepth:
         """Whether the steps no longer fit the depth, as when the first one only skipped a batch."""
         if self.stated is not None:
             return False
-        has_uneven_steps = len(self.sizes) > 1
+        has_uneven_steps = len(self.batches_per_step) > 1
         if self.value and has_uneven_steps:
             return True
         # Counting has finished with another result than the restored one.
@@ -64,17 +66,23 @@ class PrefetchDepth:
 
         Leave out the steps in which a prefetcher runs empty or fills up again.
         """
-        if self.counts:  # the first step also fills the prefetcher
-            self.sizes.add(count)
+        if self.first_fetch_counts:  # the first step also fills the prefetcher
+            self.batches_per_step.add(count)
         if not self.is_counting:
             return
-        self.counts.append(count)
-        self.counted = count_depth(self.counts)
-        if self.counted is None and len(self.counts) > 1 and count_depth(self.counts[:-1]) == 0:
+        self.first_fetch_counts.append(count)
+        self.counted = count_depth(self.first_fetch_counts)
+        if (
+            self.counted is None
+            and len(self.first_fetch_counts) > 1
+            and count_depth(self.first_fetch_counts[:-1]) == 0
+        ):
             # Only the next step shows whether this one was the short end of an epoch.
             self.counted = 0
         # If the first step fetched at most one batch, it cannot have filled a prefetcher.
-        self.is_counting = self.counts[0] > 1 and len(self.counts) <= COMPARED_STEPS
+        self.is_counting = (
+            self.first_fetch_counts[0] > 1 and len(self.first_fetch_counts) <= COMPARED_STEPS
+        )
 
     def drop_short_step(self) -> None:
         """Forget the last step's count if it is below the first step's.
@@ -82,5 +90,9 @@ class PrefetchDepth:
         Call it if the last step has turned out to end an epoch, where it may have found too few
         batches.
         """
-        if self.is_counting and not self.counted and self.counts[-1] < self.counts[0]:
-            self.counts.pop()
+        if (
+            self.is_counting
+            and not self.counted
+            and self.first_fetch_counts[-1] < self.first_fetch_counts[0]
+        ):
+            self.first_fetch_counts.pop()

@@ -20,12 +20,12 @@ _CONSEQUENCE = (
     "Each sample is still used once, but unless you seed each one, "
     "a restart augments it differently than an undisturbed run"
 )
-AHEAD = (
+PREFETCHER_DRAWS_WARNING = (
     "Batches of {name} are prepared with random numbers before training reaches them. "
     f"{_CONSEQUENCE}. For an exact resume, augment in the training loop, "
     "or use Batches.loader with num_workers"
 )
-IN_WORKERS = (
+WORKERS_DRAW_WARNING = (
     f"The workers of {{name}} draw random numbers, which are not saved. {_CONSEQUENCE}. "
     "For an exact resume, use Batches.loader"
 )
@@ -86,7 +86,7 @@ class WatchedCollate:
         return batch
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_warn": partial(warn_from_spawned_worker, IN_WORKERS)}
+        return vars(self) | {"_warn": partial(warn_from_spawned_worker, WORKERS_DRAW_WARNING)}
 
 
 def warn_from_spawned_worker(warning: str) -> None:

@@ -12,7 +12,7 @@ from keepstep.state.arrays import isinstance_by_name
 if TYPE_CHECKING:
     from torch.utils.data import DataLoader
 
-REPEATABLE = "keepstep_repeatable"  # attribute; see ``keepstep.data.mark_repeatable``
+REPEATABLE_ATTRIBUTE = "keepstep_repeatable"  # attribute; see ``keepstep.data.mark_repeatable``
 STREAM = "datasets.iterable_dataset.IterableDataset"
 LOADER = "torchdata.stateful_dataloader.stateful_dataloader.StatefulDataLoader"
 _ORDER_LOST = (
@@ -58,7 +58,7 @@ def check_order(loader: DataLoader[Any], state: Any = None) -> str | None:
         return None
     if isinstance_by_name(dataset, "accelerate.data_loader.IterableDatasetShard"):
         dataset = dataset.dataset
-    if isinstance_by_name(dataset, STREAM) or hasattr(dataset, REPEATABLE):
+    if isinstance_by_name(dataset, STREAM) or hasattr(dataset, REPEATABLE_ATTRIBUTE):
         return None
     return _ORDER_LOST + _DATASET_ADVICE.format(kind=type(dataset).__name__)
 
@@ -77,7 +77,7 @@ def _restores_sampler(loader: DataLoader[Any], state: Any) -> bool:
     sampler = sampler_of(loader)
     if (
         isinstance_by_name(sampler, *_FIXED_ORDERS)
-        or hasattr(sampler, REPEATABLE)
+        or hasattr(sampler, REPEATABLE_ATTRIBUTE)
         or hasattr(sampler, "set_epoch")  # we restore that epoch
     ):
         return True

@@ -14,8 +14,8 @@ from numbers import Integral
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from keepstep.dataloading.base import LoaderPosition, has_length
-from keepstep.dataloading.batch_tracker import EARLY, BatchTracker
-from keepstep.dataloading.random_draws import IN_WORKERS, WatchedCollate
+from keepstep.dataloading.batch_tracker import READ_BEFORE_RESTORE_WARNING, BatchTracker
+from keepstep.dataloading.random_draws import WORKERS_DRAW_WARNING, WatchedCollate
 from keepstep.dataloading.sample_order import LOADER as LOADER
 from keepstep.dataloading.sample_order import STREAM as STREAM
 from keepstep.dataloading.sample_order import check_order, sampler_of
@@ -30,7 +30,8 @@ if TYPE_CHECKING:
 
 # Name of the attached state. It may differ between two runs that train alike.
 PREFETCHING = "prefetching"
-STATED_DEPTH = "keepstep_prefetch_depth"  # attribute; see ``keepstep.data.set_prefetch_depth``
+# Attribute; see ``keepstep.data.set_prefetch_depth``.
+STATED_DEPTH_ATTRIBUTE = "keepstep_prefetch_depth"
 GUESSED_POSITION_WARNING = (
     "When this state was saved, KeepStep could not tell which batch of {name} training had "
     "reached. A few samples may now be skipped or repeated. "
@@ -51,7 +52,7 @@ _EPOCHS_KEY = "keepstep_epochs"
 BATCHES = "keepstep.data.Batches"
 _SOURCES = BATCHES, LOADER
 DISPATCHER = "accelerate.data_loader.DataLoaderDispatcher"
-PREPARED = "accelerate.data_loader.DataLoaderShard", DISPATCHER
+ACCELERATE_LOADERS = "accelerate.data_loader.DataLoaderShard", DISPATCHER
 _loaders: weakref.WeakKeyDictionary[Any, _LoaderStates] = weakref.WeakKeyDictionary()
 
 
@@ -81,11 +82,15 @@ class BatchTrackerGroup:
             for part in parts.values()
         )
         for part_name, part in parts.items():
-            position = find_loader_position(part) if isinstance_by_name(part, *PREPARED) else None
+            position = (
+                find_loader_position(part)
+                if isinstance_by_name(part, *ACCELERATE_LOADERS)
+                else None
+            )
             if position is not None:  # ``Run.restore`` has created it, with its tracker
-                position.feed.warn = partial(self.warn, part_name)
-                self.by_name[part_name] = position.feed
-                position.feed.depth.stated = vars(part).get(STATED_DEPTH)
+                position.tracker.warn = partial(self.warn, part_name)
+                self.by_name[part_name] = position.tracker
+                position.tracker.depth.stated = vars(part).get(STATED_DEPTH_ATTRIBUTE)
                 continue
             if isinstance_by_name(part, STREAM) or holds_inexact_stream(
                 part.dataset if isinstance_by_name(part, LOADER) else part
@@ -109,11 +114,11 @@ class BatchTrackerGroup:
             tracker = source.feed or source.follow(BatchTracker(warn))
         elif isinstance_by_name(source, LOADER):
             self._loaders[name] = _loaders.get(source) or _LoaderStates(source, BatchTracker(warn))
-            tracker = self._loaders[name].feed
+            tracker = self._loaders[name].tracker
         else:
             return
         default_depth = 0 if self._has_trainer else None
-        tracker.depth.stated = vars(source).get(STATED_DEPTH, default_depth)
+        tracker.depth.stated = vars(source).get(STATED_DEPTH_ATTRIBUTE, default_depth)
         if tracker not in self.by_name.values():  # a source with several names keeps its first
             tracker.warn = warn
             self.by_name[name] = tracker
@@ -127,7 +132,9 @@ class BatchTrackerGroup:
             name: {
                 "guessed": tracker.is_guessed,
                 "ahead": tracker.depth.value,
-                "sizes": sorted(tracker.depth.sizes)[:2],  # two show that steps are uneven
+                "sizes": sorted(tracker.depth.batches_per_step)[
+                    :2
+                ],  # two show that steps are uneven
                 "generator": self._get_generator_state_to_save(name),
             }
             for name, tracker in self.by_name.items()
@@ -143,7 +150,7 @@ class BatchTrackerGroup:
             return None
         sharing = (other for other in self._loaders.values() if other.generator is loader.generator)
         # Validation data is read in whole passes, and False sorts first.
-        training_loader = min(sharing, key=lambda other: other.feed.only_whole_passes)
+        training_loader = min(sharing, key=lambda other: other.tracker.only_whole_passes)
         return loader.generator_state() if loader is training_loader else None
 
     def resume(self, state: Mapping[str, Any]) -> None:
@@ -151,7 +158,7 @@ class BatchTrackerGroup:
         for name in state.keys() & self.by_name.keys():
             depth = self.by_name[name].depth
             depth.restored = state[name]["ahead"]
-            depth.sizes = set(state[name].get("sizes", ()))
+            depth.batches_per_step = set(state[name].get("sizes", ()))
             if name in self._loaders:
                 self._loaders[name].restore_generator(state[name].get("generator"))
             if state[name]["guessed"]:
@@ -193,7 +200,7 @@ def can_follow(part: Any) -> bool:
 
 def find_loader_position(part: Any) -> LoaderPosition | None:
     """Return the position of a loader that KeepStep follows, or None for any other part."""
-    if isinstance_by_name(part, *PREPARED):
+    if isinstance_by_name(part, *ACCELERATE_LOADERS):
         position: LoaderPosition | None = vars(part).get("keepstep_position")
         return position
     if isinstance_by_name(part, BATCHES) and part.feed is not None:
@@ -231,7 +238,7 @@ def _new_iterator(loader_ref: Callable[[], Any]) -> Any:
     def warn(text: str) -> None:
         states = _loaders.get(loader_ref())
         if states is not None:
-            states.feed.warn(text)
+            states.tracker.warn(text)
 
     dataset = (
         ExactStream(loader.dataset, warn)
@@ -239,7 +246,7 @@ def _new_iterator(loader_ref: Callable[[], Any]) -> Any:
         else loader.dataset
     )
     collate = (
-        WatchedCollate(loader.collate_fn, partial(warn, IN_WORKERS))
+        WatchedCollate(loader.collate_fn, partial(warn, WORKERS_DRAW_WARNING))
         if loader.num_workers
         else loader.collate_fn
     )
@@ -262,13 +269,13 @@ class _BatchesPosition(LoaderPosition):
 
     def __init__(self, batches: Any, feed: BatchTracker) -> None:
         self._batches = batches
-        self.feed = feed
+        self.tracker = feed
 
     def is_between_epochs(self) -> bool:
         """Return whether the next sample is the first of an epoch."""
         return not self._batches.state_dict()["sample"]
 
-    def has_common_ends(self, world_size: int) -> bool:
+    def has_common_epoch_ends(self, world_size: int) -> bool:
         return True
 
     def is_endless(self) -> bool:
@@ -283,7 +290,7 @@ class _LoaderStates(LoaderPosition):
     def __init__(self, loader: Any, feed: BatchTracker) -> None:
         if loader._iterator is not None:
             _follow_iterator_class(loader._iterator, feed.warn)
-        self.feed = feed
+        self.tracker = feed
         self._loader = weakref.ref(loader)
         self._state_by_batch: dict[int, _StateAfterBatch] = {}
         # Remember an iterator that the script created before run.restore, to warn if it is used.
@@ -329,7 +336,7 @@ class _LoaderStates(LoaderPosition):
             used_batches = lagging.yielded
         return used_batches in (0, len(loader))
 
-    def has_common_ends(self, world_size: int) -> bool:
+    def has_common_epoch_ends(self, world_size: int) -> bool:
         loader: Any = self._loader()
         if not has_length(loader):
             return False
@@ -338,7 +345,7 @@ class _LoaderStates(LoaderPosition):
         )
 
     def began_with_empty_pass(self) -> bool:
-        return self.feed.began_at_end
+        return self.tracker.began_at_end
 
     def lagging_state(self) -> _StateAfterBatch | None:
         """Return the loader's state after the last batch that training has used.
@@ -346,9 +353,9 @@ class _LoaderStates(LoaderPosition):
         Return None if the loader has not moved since. Then its own state is better, because only
         the loader knows that its pass has ended.
         """
-        thread_may_move_it = self.feed.threaded and not self.feed.only_whole_passes
-        if thread_may_move_it or self.feed.used() < self.feed.handed_out:
-            return self._state_by_batch.get(self.feed.used())
+        thread_may_move_it = self.tracker.is_threaded and not self.tracker.only_whole_passes
+        if thread_may_move_it or self.tracker.used() < self.tracker.handed_out:
+            return self._state_by_batch.get(self.tracker.used())
         return None
 
     def _state_dict(self) -> Any:
@@ -387,13 +394,13 @@ class _LoaderStates(LoaderPosition):
 
     def fetch(self, iterator: Any, original_next: Callable[[Any], Any]) -> Any:
         """Return the iterator's next batch, and remember the loader's state after it if needed."""
-        tracker = self.feed
+        tracker = self.tracker
         loader: Any = self._loader()
         # Persistent workers start again with the same iterator, which is fine from its first batch.
         if iterator is self._early_iterator() and (
             iterator._num_yielded or not getattr(loader, "persistent_workers", False)
         ):
-            tracker.warn(EARLY)
+            tracker.warn(READ_BEFORE_RESTORE_WARNING)
         self._early_iterator = lambda: None
         if not tracker.handed_out:
             self._remember_state(0, iterator)

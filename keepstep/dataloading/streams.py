@@ -44,7 +44,7 @@ _SEEKABLE_OPERATIONS = {"ExamplesIterable", "SelectColumnsIterable"} | {
 _SHUFFLE_OPERATIONS = {"BufferShuffledExamplesIterable", "InterleavedShardsExamplesIterable"}
 # The versions of datasets that shuffle in rounds, as far as we have tested.
 _KNOWN_SHUFFLE_VERSIONS = ("5.1.", "5.2.")
-DIFFERS = (
+OTHER_SAMPLES_WARNING = (
     "The stream of {name} gave other samples than before the restart, "
     "so some may now be skipped or repeated. "
     "Pass a seed to shuffle, keep its files unchanged, and move random augmentation from map to "
@@ -180,7 +180,7 @@ class ExactStream(IterableDataset[Any]):
                 break
         else:
             if self._warn:
-                self._warn(DIFFERS)
+                self._warn(OTHER_SAMPLES_WARNING)
         yield from samples
 
     def _read_from_anchor(

@@ -79,8 +79,8 @@ class ObjectWalker:
     """
 
     def __init__(self, script: ScriptAnalysis, in_trainer: bool) -> None:
-        self.found: list[StateCandidate] = []
-        self.in_parts: set[int] = set()  # the ids of all objects that the parts reach
+        self.candidates: list[StateCandidate] = []
+        self.ids_reached_by_parts: set[int] = set()  # the ids of all objects that the parts reach
         self._script = script
         self.in_trainer = in_trainer
         self._entered_ids: set[int] = set()
@@ -92,7 +92,7 @@ class ObjectWalker:
         """The number of objects visited."""
         return len(self._visited)
 
-    def parts(self, parts: dict[str, Any], owners: Collection[Any]) -> None:
+    def walk_parts(self, parts: dict[str, Any], owners: Collection[Any]) -> None:
         """Collect the candidates in the parts.
 
         ``owners`` are objects whose attributes our callback saves. What they hold is no candidate,
@@ -106,7 +106,7 @@ class ObjectWalker:
             if id(part) not in owner_ids:
                 self._entered_ids.discard(id(part))
             self._walk(CandidateLocation(path=name, holder=name), part, MAX_OBJECTS_PER_PART)
-        self.in_parts = {id(value) for value in self._visited}
+        self.ids_reached_by_parts = {id(value) for value in self._visited}
 
     def _exclude_owned_objects(self, owners: Collection[Any]) -> None:
         """Walk the owners, and keep what they hold from becoming a candidate later."""
@@ -119,11 +119,11 @@ class ObjectWalker:
                 if isinstance_by_name(attribute, "torch.nn.Module"):
                     self._walk(nowhere, attribute, MAX_OBJECTS_PER_PART)
         self._ids_saved_with_owners = {
-            id(owned.value) for owned in self.found if owned.kind is not CandidateKind.NUMBER
+            id(owned.value) for owned in self.candidates if owned.kind is not CandidateKind.NUMBER
         }
-        self.found = []
+        self.candidates = []
 
-    def variables(self, variables: Iterable[tuple[str, Any]]) -> None:
+    def walk_variables(self, variables: Iterable[tuple[str, Any]]) -> None:
         """Collect the candidates in the script's variables, which are given as (name, value)."""
         script = self._script
         for name, value in variables:
@@ -160,7 +160,9 @@ class ObjectWalker:
         self, kind: CandidateKind, place: CandidateLocation, value: Any, owner: Any = None
     ) -> None:
         if id(value) not in self._ids_saved_with_owners:
-            self.found.append(StateCandidate(kind, place, value, value if owner is None else owner))
+            self.candidates.append(
+                StateCandidate(kind, place, value, value if owner is None else owner)
+            )
 
     def _visit(
         self, place: CandidateLocation, value: Any

@@ -49,8 +49,8 @@ class ObjectMark:
     """What we remember of an object until the next look. It keeps no array alive."""
 
     owner: Callable[[], Any]  # returns the candidate's owner, or None if that is gone
-    value: Any  # from ``_sample_object``
-    at: float  # seconds of ``monotonic``
+    sample: Any  # from ``_sample_object``
+    marked_at: float  # seconds of ``monotonic``
 
 
 class StateInspection:
@@ -71,14 +71,14 @@ class StateInspection:
         in_place: Collection[str],
     ) -> None:
         # The script ignores what run.restore returns for these, and they are not filled in place.
-        self._ignored_parts = script.dropped - {*in_place}
+        self._ignored_parts = script.parts_with_unused_result - {*in_place}
         self._script = script
         self._walk = walk
         self._parts = parts
         self._saved_variable_ids = saved_variable_ids
         self._replicated, self._rank_local = trees or ({}, RankLocalState())
         self._part_ids = {id(part) for part in parts.values()}
-        weights = (found.value for found in walk.found if self._is_weight_of_part(found))
+        weights = (found.value for found in walk.candidates if self._is_weight_of_part(found))
         self._weight_shapes = {tuple(weight.shape) for weight in weights if not _is_lazy(weight)}
 
     def _is_weight_of_part(self, found: StateCandidate) -> bool:
@@ -107,7 +107,7 @@ class StateInspection:
         """The ids of the weights that any optimizer of the walk updates."""
         return {
             id(weight)
-            for found in self._walk.found
+            for found in self._walk.candidates
             if found.kind is CandidateKind.OPTIMIZER
             for weight in _weights_of(found.value)
         }
@@ -128,7 +128,7 @@ class StateInspection:
     def candidates(self) -> Iterator[StateCandidate]:
         """Yield what may be state and is not obviously saved."""
         arrays_by_variable: Counter[str] = Counter()  # all parts share the key ""
-        for found in self._walk.found:
+        for found in self._walk.candidates:
             value = found.value
             if id(value) in self._saved_variable_ids:
                 continue
@@ -155,7 +155,7 @@ class StateInspection:
             return False
         # The adapter for JAX itself reports a part that is never passed to run.step.
         is_in_jax_part = arrays.is_jax_array(array) and (
-            id(array) in self._walk.in_parts or found.place.variable in self._parts
+            id(array) in self._walk.ids_reached_by_parts or found.place.variable in self._parts
         )
         return not is_in_jax_part
 
@@ -201,7 +201,7 @@ class StateInspection:
             innermost_key
         )
 
-    def changed(
+    def has_changed(
         self, found: StateCandidate, before: ObjectMark, now: ObjectMark, steps: int
     ) -> bool:
         """Whether training has carried the object on to another value.
@@ -213,7 +213,7 @@ class StateInspection:
         if found.kind in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
             return self._has_array_changed(found, before, now)
         was_replaced = before.owner() is not found.owner
-        if was_replaced or trees_equal(before.value, now.value):
+        if was_replaced or trees_equal(before.sample, now.sample):
             return False
         # A generator that each step seeds again carries nothing.
         is_overwritten = not self._script.overwritten.isdisjoint(found.place.keys)
@@ -223,15 +223,15 @@ class StateInspection:
         self, found: StateCandidate, before: ObjectMark, now: ObjectMark, steps: int
     ) -> bool:
         """Whether a number has changed that counts the steps or steers the training."""
-        if not self._is_carried(found) or before.value == now.value:
+        if not self._is_carried(found) or before.sample == now.sample:
             return False
-        is_nan = now.value != now.value
-        if is_nan or _is_timestamp(now.value, since=before.at):
+        is_nan = now.sample != now.sample
+        if is_nan or _is_timestamp(now.sample, since=before.marked_at):
             return False
         keys = found.place.keys
         counts_steps = (
-            isinstance(now.value, int)
-            and now.value - before.value == steps
+            isinstance(now.sample, int)
+            and now.sample - before.sample == steps
             and self._script.reset.isdisjoint(keys)
         )
         is_divisor = not self._script.divisors.isdisjoint(keys)  # then it belongs to a mean
@@ -243,10 +243,10 @@ class StateInspection:
         """Whether an array has changed as state does, and not as a scratch buffer."""
         if arrays.is_jax_array(found.value):
             # It is immutable, so its mark is a reference instead of values.
-            differs = before.value() is not found.value
+            differs = before.sample() is not found.value
         else:
-            are_readable = before.value is not None and now.value is not None
-            differs = are_readable and not arrays.samples_equal(before.value, now.value)
+            are_readable = before.sample is not None and now.sample is not None
+            differs = are_readable and not arrays.samples_equal(before.sample, now.sample)
         if not differs:
             return False
         is_same_object = before.owner() is found.owner
@@ -258,8 +258,8 @@ class StateInspection:
         if not is_same_object or arrays.local_size(found.value) <= 1:
             return False
         # An average of weights moves slowly, but a scratch buffer of the same shape jumps.
-        distance = abs(now.value - before.value).sum()
-        return bool(distance < abs(before.value).sum() / 2)
+        distance = abs(now.sample - before.sample).sum()
+        return bool(distance < abs(before.sample).sum() / 2)
 
     def is_saved(self, found: StateCandidate, before: ObjectMark | None, now: ObjectMark) -> bool:
         """Whether a restart gets the object back.
@@ -271,7 +271,7 @@ class StateInspection:
         if found.kind is CandidateKind.NUMBER:
             is_in_part = not place.variable  # equal numbers can share an id
         else:
-            is_in_part = id(value) in self._walk.in_parts
+            is_in_part = id(value) in self._walk.ids_reached_by_parts
         index = self._saved_index if is_in_part else self._handmade_index
 
         if found.kind is CandidateKind.OPTIMIZER:
@@ -280,7 +280,7 @@ class StateInspection:
         if is_from_steps and found.kind is not CandidateKind.WEIGHT:
             return True
         # A state_dict of the script mentions this attribute, and may save it in any form.
-        if is_in_part and not self._script.loaded.isdisjoint(place.keys[:1]):
+        if is_in_part and not self._script.in_state_dict.isdisjoint(place.keys[:1]):
             return True
 
         if found.kind is CandidateKind.NUMBER:
@@ -317,7 +317,7 @@ class StateInspection:
         changed_fields = {
             name: value
             for name, value in _read_state_fields(stateful).items()
-            if not trees_equal(before.value.get(name), now.value[name])
+            if not trees_equal(before.sample.get(name), now.sample[name])
         }
         return any(self._is_in_index(index, name, value) for name, value in changed_fields.items())
 
@@ -342,7 +342,7 @@ class StateInspection:
             found.kind is CandidateKind.DATA
             and not found.place.variable
             and is_data_source(found.value)
-            for found in self._walk.found
+            for found in self._walk.candidates
         )
 
     def _has_position(self, found: StateCandidate) -> bool:
@@ -354,7 +354,7 @@ class StateInspection:
         if self._walk.in_trainer or is_from_restore:
             return True
         if isinstance_by_name(data, "keepstep.data.Batches"):
-            return id(data) in self._walk.in_parts
+            return id(data) in self._walk.ids_reached_by_parts
 
         # A loader has the public names, and its iterator the private ones.
         batch_sampler = fields.get("batch_sampler") or fields.get("_index_sampler")
@@ -367,7 +367,9 @@ class StateInspection:
             fields.get("_dataset"),
         )
         for holder in position_holders:
-            if id(holder) in self._walk.in_parts and hasattr(type(holder), "state_dict"):
+            if id(holder) in self._walk.ids_reached_by_parts and hasattr(
+                type(holder), "state_dict"
+            ):
                 return True
         # Is it the iterator of a saved loader? Compare their samplers, because a thread may give
         # the loader the iterator of the next epoch while we look.

@@ -47,12 +47,13 @@ class ScriptAnalysis:
         self.overwritten: set[str] = set()  # each step sets them afresh
         self.from_steps: set[str] = set()  # the script computes their first value from run.steps
         self.from_restore: set[str] = set()  # it computes them from run.restore's result
-        self.loaded: set[str] = set()  # a state_dict or load_state_dict mentions them
+        self.in_state_dict: set[str] = set()  # a state_dict or load_state_dict mentions them
         self.steering: set[str] = set()  # a condition compares their size, or they decay with `*=`
         self.divisors: set[str] = set()  # the script divides by them
         self.reset: set[str] = set()  # a loop around run.step sets them to a constant
         self.iterated: set[str] = set()  # a loop around run.step runs over them from their start
-        self.dropped: set[str | None] = set()  # parts of a run.restore whose result is not used
+        # Parts of a run.restore whose result is not used.
+        self.parts_with_unused_result: set[str | None] = set()
         self._files: set[str] = set()
         self._has_innermost_loop = False
 
@@ -104,7 +105,7 @@ class ScriptAnalysis:
     def _read_function(self, function: ast.FunctionDef | ast.AsyncFunctionDef) -> None:
         """Note what a function that is not running does to attributes and global variables."""
         if function.name.endswith(("state_dict", "_extra_state")):
-            self.loaded |= _keys_in(function)
+            self.in_state_dict |= _keys_in(function)
         elif function.name != "__init__":
             local_names = _find_locals(list(ast.walk(function)))
             effects = _StatementEffects(function.body)
@@ -124,7 +125,7 @@ class ScriptAnalysis:
             case ast.AugAssign(op=ast.Mult()):
                 self.steering.add(_key_of(node.target))
             case ast.Expr(value=ast.Call(func=ast.Attribute(attr="restore"), keywords=parts)):
-                self.dropped.update(part.arg for part in parts)
+                self.parts_with_unused_result.update(part.arg for part in parts)
             case ast.BinOp(op=ast.Div()):
                 self.divisors |= _keys_in(node.right)
 

@@ -55,9 +55,8 @@ class UnsavedStateWatch:
         self._last_look_step = 0  # 0 before the first look
         self._last_look_at = 0.0
         self._next_look_step = 0
-        self._first_look_step = step + (
-            2 if step else 1
-        )  # a restart's first step has no time to lose
+        # A restart's first step has no time to lose.
+        self._first_look_step = step + (2 if step else 1)
         self._first_step_by_optimizer: weakref.WeakKeyDictionary[Any, int] = (
             weakref.WeakKeyDictionary()
         )
@@ -160,9 +159,9 @@ class UnsavedStateWatch:
         """Walk the parts, the script's variables, and the optimizers that neither leads to."""
         variables = self._read_variables()
         walk = ObjectWalker(self._script, in_trainer=self.owners is not None)
-        walk.parts(parts, self.owners or ())
-        walk.variables(variables)
-        found_ids = {id(found.value) for found in walk.found}
+        walk.walk_parts(parts, self.owners or ())
+        walk.walk_variables(variables)
+        found_ids = {id(found.value) for found in walk.candidates}
         # Take only those that already trained at the last look.
         hidden_optimizers = [
             optimizer
@@ -170,7 +169,9 @@ class UnsavedStateWatch:
             if id(optimizer) not in found_ids
             and self._first_step_by_optimizer.get(optimizer, step) <= self._last_look_step
         ]
-        walk.variables((type(optimizer).__name__, optimizer) for optimizer in hidden_optimizers)
+        walk.walk_variables(
+            (type(optimizer).__name__, optimizer) for optimizer in hidden_optimizers
+        )
         return walk
 
     def _is_lost(
@@ -189,7 +190,7 @@ class UnsavedStateWatch:
             return self._is_optimizer_lost(inspection, found, before, now)
         steps_since_look = step - self._last_look_step
         has_changed = inspection.is_looped_over(found) or (
-            before is not None and inspection.changed(found, before, now, steps_since_look)
+            before is not None and inspection.has_changed(found, before, now, steps_since_look)
         )
         return has_changed and not inspection.is_saved(found, before, now)
 

@@ -136,7 +136,7 @@ class Launcher:
         while True:
             ready = selector.select(self._select_timeout_s())
             if self.terminations:
-                self.terminate()
+                self.advance_terminations()
             elif not ready:
                 child = self.fork_standby()
                 if child is not None:
@@ -178,7 +178,7 @@ class Launcher:
                     if rank not in spared
                 }
                 self.terminations = new_terminations | self.terminations  # running ones continue
-                self.terminate()
+                self.advance_terminations()
             case Kill(generation):
                 self.report(Killed(generation, self.end_all(keep_stores_after=generation)))
         return None
@@ -285,16 +285,16 @@ class Launcher:
             os.killpg(pid, signal.SIGKILL)
         self.report(Exited(self.ranks.pop(pid), pid, time.time(), code))
 
-    def terminate(self) -> None:
+    def advance_terminations(self) -> None:
         """Continue the termination of ranks that got SIGTERM."""
         orphans: dict[int, list[int]] = {pid: [] for pid in self.terminations}
         for pid in set(list_children()) - {*self.ranks, *self.standbys, *self.stores}:
-            orphans.setdefault(self.root_of(pid), []).append(pid)
+            orphans.setdefault(self.find_owning_rank_pid(pid), []).append(pid)
         for pid, termination in list(self.terminations.items()):
             if not termination.advance(orphans[pid]):
                 self.end_rank(pid, termination.exit_code())
 
-    def root_of(self, pid: int) -> int:
+    def find_owning_rank_pid(self, pid: int) -> int:
         """Return the pid of the rank that an orphan belongs to; 0 if unknown.
 
         Its session decides, or else KEEPSTEP_RANK in its environment. Without that variable, it
@@ -334,7 +334,7 @@ class Launcher:
             remaining = [pid for pid in list_children() if pid not in kept]
             if not remaining or time.monotonic() > deadline:
                 if self.terminations:
-                    self.terminate()
+                    self.advance_terminations()
                 return remaining
             for pid in remaining:
                 send_signal(pid, signal.SIGKILL)

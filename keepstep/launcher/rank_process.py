@@ -26,7 +26,11 @@ from keepstep.frameworks.site import sitecustomize
 from keepstep.frameworks.trials import seed_libraries
 from keepstep.launcher.drills import install_drill_handlers
 from keepstep.launcher.preload.import_order import ImportWatch
-from keepstep.launcher.preload.libraries import HARMLESS, READS, set_library_ranks
+from keepstep.launcher.preload.libraries import (
+    HARMLESS_VARIABLES,
+    VARIABLES_READ_BY_IMPORT,
+    set_library_ranks,
+)
 from keepstep.launcher.preload.side_effects import ARGV
 from keepstep.patches.patch import repeat_failures
 from keepstep.protocol.messages import LauncherConfig, StartRank
@@ -78,7 +82,7 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     if order.arguments:
         os.environ[RESUME_VARIABLE] = json.dumps(order.arguments)
         # If a preloaded library has read ``sys.argv``, it has missed these arguments.
-        cold = cold or any(ARGV in read for read in READS.values())
+        cold = cold or any(ARGV in read for read in VARIABLES_READ_BY_IMPORT.values())
     program = parse_python(command)
     sitecustomize.export_hooks()
     if program is None:
@@ -156,7 +160,8 @@ def _watch_imports(
             os.execve(command[0], command, environment)
 
     ImportWatch(
-        {name: read - HARMLESS for name, read in READS.items()}, on_missed_variable
+        {name: read - HARMLESS_VARIABLES for name, read in VARIABLES_READ_BY_IMPORT.items()},
+        on_missed_variable,
     ).install()
 
 

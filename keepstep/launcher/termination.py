@@ -33,7 +33,7 @@ class ProcessTreeEntry:
 
     ``forked``: runs its parent's program.
     ``background``: a shell started it and did not wait.
-    ``reads``, ``writes``: pipes at stdin, stdout, stderr.
+    ``input_pipe``, ``output_pipes``: pipes at stdin, stdout, stderr.
     """
 
     pid: int
@@ -41,8 +41,8 @@ class ProcessTreeEntry:
     command: bytes
     forked: bool = False
     background: bool = False
-    reads: str | None = None
-    writes: frozenset[str] = frozenset()
+    input_pipe: str | None = None
+    output_pipes: frozenset[str] = frozenset()
 
     @property
     def is_shell(self) -> bool:
@@ -69,7 +69,7 @@ def pids_to_signal(
         if process is None:
             continue
         others = (other for other in tree.values() if other.pid != process.pid)
-        has_living_writer = any(process.reads in other.writes for other in others)
+        has_living_writer = any(process.input_pipe in other.output_pipes for other in others)
         if has_living_writer:
             # It must still receive the writer's last output, and ends by itself afterwards.
             continue
@@ -92,11 +92,12 @@ class RankTermination:
     """The termination of one rank, whose first process is ``root``."""
 
     root: int
-    code: int | None = None  # exit code of the root, once it has ended
+    root_exit_code: int | None = None  # exit code of the root, once it has ended
     signaled: set[int] = field(default_factory=set)
-    codes: list[int] = field(default_factory=list)  # exit codes of other signaled processes
+    # Exit codes of other signaled processes.
+    other_exit_codes: list[int] = field(default_factory=list)
     # By pid: for how many polls we have spared a process that reads from a pipe without writers.
-    polls: dict[int, int] = field(default_factory=dict)
+    reader_poll_counts: dict[int, int] = field(default_factory=dict)
 
     def advance(self, orphans: Collection[int]) -> bool:
         """Signal the processes that need it now. Returns False once nothing of the rank is left.
@@ -104,31 +105,34 @@ class RankTermination:
         ``orphans``: the rank's processes whose parents have ended. An orphan counts until its exit
         code is known, even if it has ended.
         """
-        unreaped = [self.root, *orphans] if self.code is None else list(orphans)
+        unreaped = [self.root, *orphans] if self.root_exit_code is None else list(orphans)
         roots = [pid for pid in unreaped if read_process_state(pid) not in (None, "Z")]
         pids = (pid for root_pid in roots for pid in (root_pid, *list_descendants(root_pid)))
         tree = {process.pid: process for process in map(read_process, pids) if process is not None}
         helpers = [pid for pid in roots if pid != self.root and pid in tree and tree[pid].is_helper]
         programs = [pid for pid in roots if pid not in helpers]
         # If only readers of pipes are left, no program remains that the helpers could work for.
-        if all(pid in tree and tree[pid].reads for pid in programs):
+        if all(pid in tree and tree[pid].input_pipe for pid in programs):
             for pid in helpers:
                 send_signal(pid, signal.SIGKILL)
         for pid in pids_to_signal(programs, tree, self.signaled):
             # Give a reader some time to end by itself.
-            if tree[pid].reads is not None and self.polls.setdefault(pid, 0) < READER_POLLS:
-                self.polls[pid] += 1
+            if (
+                tree[pid].input_pipe is not None
+                and self.reader_poll_counts.setdefault(pid, 0) < READER_POLLS
+            ):
+                self.reader_poll_counts[pid] += 1
                 continue
             self.signaled.add(pid)
             send_signal(pid, signal.SIGTERM)
-        return self.code is None or bool(orphans)
+        return self.root_exit_code is None or bool(orphans)
 
     def child_ended(self, pid: int, code: int) -> None:
         """Record the exit code of a child of the launcher."""
         if pid == self.root:
-            self.code = code
+            self.root_exit_code = code
         elif pid in self.signaled:
-            self.codes.append(code)
+            self.other_exit_codes.append(code)
 
     def exit_code(self) -> int:
         """Return the rank's exit code.
@@ -136,10 +140,12 @@ class RankTermination:
         If SIGTERM ended the first process at once, those of the processes that it started count
         instead.
         """
-        assert self.code is not None
-        deliberate_codes = [code for code in self.codes if code not in _SIGTERM_EXIT_CODES]
-        if self.code not in _SIGTERM_EXIT_CODES or not deliberate_codes:
-            return self.code
+        assert self.root_exit_code is not None
+        deliberate_codes = [
+            code for code in self.other_exit_codes if code not in _SIGTERM_EXIT_CODES
+        ]
+        if self.root_exit_code not in _SIGTERM_EXIT_CODES or not deliberate_codes:
+            return self.root_exit_code
         failures = [code for code in deliberate_codes if code != 0]
         return failures[0] if failures else 0
 

@@ -26,7 +26,7 @@ from keepstep.protocol.sanitizing import LATEST_TIME, MAX_INTEGER, MetricValue, 
 
 MAGIC = 0x4B53424F41524431  # "KSBOARD1"
 SIZE = 12288
-RING = 64  # number of recent steps kept with their times
+RING_STEPS = 64  # number of recent steps kept with their times
 MAX_STEP = MAX_INTEGER
 unix_time = time.time  # a reference, in case the script replaces time.time
 
@@ -60,8 +60,8 @@ _AT_TRACE_REQUEST = 144
 _AT_PROGRESS = 152
 _AT_RING = 160
 # Also a ring, so that a kill while writing leaves the last step's entry intact.
-_AT_TIMES = _AT_RING + RING * _STEP.size
-_AT_METRICS_SEQUENCE = _AT_TIMES + RING * _TIMES.size  # odd while the rank writes
+_AT_TIMES = _AT_RING + RING_STEPS * _STEP.size
+_AT_METRICS_SEQUENCE = _AT_TIMES + RING_STEPS * _TIMES.size  # odd while the rank writes
 _AT_METRICS_LENGTH = _AT_METRICS_SEQUENCE + 8
 _AT_METRICS_TEXT = _AT_METRICS_SEQUENCE + 16
 _AT_UNASKED = SIZE - 16
@@ -247,7 +247,7 @@ class StatusPage:
 
     def times(self, step: int, values: Sequence[float]) -> None:
         """Record the stopwatch's values. Readers see them after ``finish_step``."""
-        _TIMES.pack_into(self._memory, _AT_TIMES + (step % RING) * _TIMES.size, step, *values)
+        _TIMES.pack_into(self._memory, _AT_TIMES + (step % RING_STEPS) * _TIMES.size, step, *values)
 
     def finish_step(self, step: int, at: float, phases_s: float = 0.0) -> None:
         """Record that ``step`` ended at Unix time ``at``.
@@ -255,9 +255,11 @@ class StatusPage:
         ``phases_s``: the seconds in announced phases, such as "eval", since the previous step.
         """
         previous_step = self._get_word(_AT_STEP)
-        _STEP.pack_into(self._memory, _AT_RING + (step % RING) * _STEP.size, step, at, phases_s)
+        _STEP.pack_into(
+            self._memory, _AT_RING + (step % RING_STEPS) * _STEP.size, step, at, phases_s
+        )
         if previous_step:
-            previous_entry = _AT_RING + (previous_step % RING) * _STEP.size
+            previous_entry = _AT_RING + (previous_step % RING_STEPS) * _STEP.size
             _, previous_at, _ = _STEP.unpack_from(self._memory, previous_entry)
             pause = at - previous_at
             if pause > self._get_time(_AT_LONGEST_PAUSE):
@@ -391,7 +393,9 @@ class StatusPage:
 
     def _read_recent_steps(self, newest_step: int) -> list[tuple[int, float, float]]:
         """Return (step, Unix time, seconds in phases) for the valid entries, oldest first."""
-        ring = [_STEP.unpack_from(self._memory, _AT_RING + i * _STEP.size) for i in range(RING)]
+        ring = [
+            _STEP.unpack_from(self._memory, _AT_RING + i * _STEP.size) for i in range(RING_STEPS)
+        ]
         return sorted(
             (step, at, phases_s)
             for step, at, phases_s in ring
@@ -413,7 +417,7 @@ class StatusPage:
     def _read_times(self, step: int) -> StepTimes | None:
         """Return the stopwatch's values up to ``step``, or None if the ring has no valid ones."""
         entry_step, step_count, seconds, data_wait, communication, *other_parts = (
-            _TIMES.unpack_from(self._memory, _AT_TIMES + (step % RING) * _TIMES.size)
+            _TIMES.unpack_from(self._memory, _AT_TIMES + (step % RING_STEPS) * _TIMES.size)
         )
         # The count leaves out the first step, so it must be below the step's number.
         if entry_step != step or step_count >= step:

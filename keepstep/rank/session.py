@@ -15,8 +15,8 @@ from typing import Any
 
 from keepstep.common.network.agreement import RankAgreement
 from keepstep.common.protection_reports import (
-    COUNTING,
     FOLLOWS_STEP_DOWN,
+    STEP_COUNTER_MODULE,
     publish_protection,
     require_protection,
     withdraw_protection,
@@ -62,7 +62,7 @@ class RankSession:
         reporter = RankReporter(environment)
         self.reporter = reporter
         self.warn = reporter.warn
-        started_at = reporter.earlier.started_at if reporter.earlier else 0.0
+        started_at = reporter.earlier_status.started_at if reporter.earlier_status else 0.0
         self.stages = StageSequence.take_over_or_exit(
             environment, started_at, framework.store, self.warn
         )
@@ -98,7 +98,7 @@ class RankSession:
         Return the ``Source`` of its state. Raises StateError.
         """
         self.end_stage()
-        self.take_script()
+        self.reattach_script()
         stage = self.stage
         environment = self.environment
         stage.begin(parts)
@@ -106,7 +106,9 @@ class RankSession:
             saved = stage.load(parts, elastic, environment.place.rank)
             if environment.shm:
                 self.snapshots.open_writer(is_resumed=saved is not None)
-                needs_snapshots = environment.restore or environment.trial or self.stages.has_others
+                needs_snapshots = (
+                    environment.restore or environment.trial or self.stages.has_other_stages
+                )
                 self.snapshots.is_optional = self.is_unasked and not needs_snapshots
                 stage.watch_script(environment.place.world_size)
                 self.snapshots.verifier.begin(saved.own if saved else None)
@@ -123,7 +125,7 @@ class RankSession:
         # has published, unless it is a concurrent one.
         if environment.shm and (has_secondary_trainings() or withdraw_protection(environment)):
             stage.attach(FOLLOWS_STEP_DOWN, lambda: True)
-        stage.step_ended = time.perf_counter()
+        stage.last_step_ended_at = time.perf_counter()
         return environment.restore.source if saved and environment.restore else Source.NONE
 
     def _find_resize_refusal(self) -> str | None:
@@ -142,8 +144,8 @@ class RankSession:
         Raises StateError if the script has skipped ``run.restore``.
         """
         stage = self.stage
-        self.take_script()
-        if self.stages.has_others:
+        self.reattach_script()
+        if self.stages.has_other_stages:
             # The restored state of the other stages is about to be freed, so save it again now.
             self.snapshots.overdue = True
         stage.first_step()
@@ -157,7 +159,7 @@ class RankSession:
             )
         else:  # training starts from scratch
             require_protection(NEVER_RESTORES)
-            stage.steps_elsewhere = stage.job_steps
+            stage.steps_of_other_stages = stage.job_steps
         stage.check_loops(self.environment.place.generation)
 
     def release_staged(self) -> None:
@@ -170,8 +172,8 @@ class RankSession:
         restore = self.environment.restore
         if not (shm and restore and restore.staged):
             return
-        if self.snapshots.is_guarded and not self.stage.delays_snapshot:
-            self.snapshots.probe()
+        if self.snapshots.steps_down_on_error and not self.stage.delays_snapshot:
+            self.snapshots.check_saveable()
             self.snapshots.overdue = True
         release_checkpoints(shm)
 
@@ -184,7 +186,7 @@ class RankSession:
         if self._expects_plain_loop:
             # Stop watching the optimizers: the next stage may make an update to create its state.
             self._expects_plain_loop = False
-            sys.modules[COUNTING].stop_counting()
+            sys.modules[STEP_COUNTER_MODULE].stop_counting()
         if not self.stage.restored:
             if self._has_left_trainer:
                 self.reporter.set_phase(RankPhase.START)
@@ -208,7 +210,7 @@ class RankSession:
             raise SystemExit(0)
         self.stages.upcoming = HyperparameterHashes()
         self.stop.is_watched = False
-        step_counter = sys.modules.get(COUNTING)
+        step_counter = sys.modules.get(STEP_COUNTER_MODULE)
         if step_counter:
             step_counter.count_steps()
 
@@ -242,7 +244,7 @@ class RankSession:
 
         That would be a plain loop, without ``run.restore``, so it gets no snapshots.
         """
-        step_counter = sys.modules.get(COUNTING)
+        step_counter = sys.modules.get(STEP_COUNTER_MODULE)
         follows_stage = self.stage.restored or self._has_ended_stage
         if step_counter and self.reporter.status_page and self.stop.is_watched and follows_stage:
             self._expects_plain_loop = True
@@ -272,7 +274,7 @@ class RankSession:
         publish_protection(self.environment, LATER_LOOP)
         self.reporter.status_page.detach()
 
-    def take_script(self) -> None:
+    def reattach_script(self) -> None:
         """Report steps and handle SIGTERM again, after ``release_script`` or ``leave_trainer``."""
         if self.stop.is_watched and not self._has_left_trainer:
             return
@@ -280,7 +282,7 @@ class RankSession:
         self.stop.is_watched = True
         if self.reporter.status_page:
             self.reporter.status_page.attach()
-        step_counter = sys.modules.get(COUNTING)
+        step_counter = sys.modules.get(STEP_COUNTER_MODULE)
         if step_counter:
             step_counter.stop_counting()
 
@@ -311,12 +313,12 @@ class RankSession:
         snapshot_step = self.snapshots.newest_step
         if self.snapshots.writer is not None:
             # If another rank has abandoned the stage first, its steps count for all.
-            abandonment = self.agreement.abandonment(stages.begun)
+            abandonment = self.agreement.abandonment(stages.begun_count)
             if abandonment:
                 step, snapshot_step = abandonment
-            self.agreement.post_abandonment(stages.begun, step, snapshot_step)
+            self.agreement.post_abandonment(stages.begun_count, step, snapshot_step)
         if snapshot_step:
-            saved_steps = snapshot_step - (stage.steps_elsewhere or 0)
+            saved_steps = snapshot_step - (stage.steps_of_other_stages or 0)
         else:
             saved_steps = stages.restored_steps
         stages.abandon(step, snapshot_step, self._close_writer())
@@ -328,8 +330,8 @@ class RankSession:
         if self.stop.requested and self.reporter.status_page:
             self.reporter.status_page.mark_terminated()
         agreed_step = self._close_writer()
-        if self.snapshots.is_guarded:
-            abandonment = self.agreement.abandonment(self.stages.begun)
+        if self.snapshots.steps_down_on_error:
+            abandonment = self.agreement.abandonment(self.stages.begun_count)
             if abandonment:  # by another rank, after the last snapshot of this one
                 self.stages.abandon(*abandonment, agreed_step)
                 return
@@ -403,7 +405,7 @@ class RankSession:
         try:
             self.snapshots.take(pin=True, is_regular=is_regular, is_final=not self.stop.requested)
         except (*CAPTURE_ERRORS, PatchMismatch) as error:
-            if not self.snapshots.is_guarded:
+            if not self.snapshots.steps_down_on_error:
                 raise
             self.warn(
                 EventReason.SNAPSHOTS_DEGRADED,
@@ -417,7 +419,7 @@ class RankSession:
         After SIGTERM we trust only a script that saw ``should_stop``: any other may have ended in
         the middle of a step.
         """
-        may_have_stopped_mid_step = self.stop.requested and not self.stop.seen
+        may_have_stopped_mid_step = self.stop.requested and not self.stop.is_seen_by_script
         return not may_have_stopped_mid_step and not self.stage.next_step_has_begun()
 
     # -- the end of the script

@@ -10,12 +10,12 @@ from functools import lru_cache
 from typing import TYPE_CHECKING
 
 from keepstep.common.protection_reports import (
-    COUNTING,
     FOLLOWS_STEP_DOWN,
+    STEP_COUNTER_MODULE,
     is_reporting,
     open_status_page,
     publish_protection,
-    stepped_aside,
+    unprotected_thread_ids,
 )
 from keepstep.protocol.notes import leave_note
 from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
@@ -71,7 +71,7 @@ def step_aside(report: ProtectionReport) -> None:
     if report.level.is_below(environment.min_protection):
         mark_secondary_training()  # so that the other one does not withdraw the refusal
     publish_protection(environment, report)
-    stepped_aside.add(threading.get_native_id())
+    unprotected_thread_ids.add(threading.get_native_id())
     text = f"A training has no snapshots, and its protection is {report.level}. {report.text}"
     leave_note(environment.shm, environment.place.rank, EventReason.SNAPSHOTS_DEGRADED, text, text)
     # The coordinator sees only the other training.
@@ -112,7 +112,7 @@ def leave_trainer() -> None:
 
     A script without KeepStep's calls may then be silent for any time.
     """
-    stepped_aside.discard(threading.get_native_id())
+    unprotected_thread_ids.discard(threading.get_native_id())
     session = _find_session()
     if session:
         if session.is_unasked:
@@ -142,7 +142,7 @@ def _end_step_down(environment: RankConfig) -> None:
         if status_page.read().reports_steps:
             return
         status_page.leave_trainer()
-    step_counter = sys.modules.get(COUNTING)
+    step_counter = sys.modules.get(STEP_COUNTER_MODULE)
     if step_counter:
         step_counter.check_next_update()
 

@@ -23,7 +23,7 @@ class StopHandler:
         self.requested = False
         # False: no loop asks ``run.should_stop``, so SIGTERM must end the process as usual.
         self.is_watched = True
-        self.seen = False  # ``run.should_stop`` returned True
+        self.is_seen_by_script = False  # ``run.should_stop`` returned True
 
     def is_due(self, job_steps: int) -> bool:
         """Tell the script whether to leave its loop after this step.
@@ -31,8 +31,8 @@ class StopHandler:
         Call it only once a stop was requested.
         """
         stop_at = self._agreement.stop_at
-        self.seen = self._is_alone or (stop_at is not None and job_steps >= stop_at)
-        return self.seen
+        self.is_seen_by_script = self._is_alone or (stop_at is not None and job_steps >= stop_at)
+        return self.is_seen_by_script
 
     def wait_for_request(self) -> None:
         while not self.requested:

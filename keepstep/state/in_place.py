@@ -177,7 +177,7 @@ class OriginalArrays:
             for name, arrays in self._arrays_by_part.items()
         }
 
-    def replaced(self, parts: Mapping[str, Any]) -> dict[str, list[str]]:
+    def list_replaced(self, parts: Mapping[str, Any]) -> dict[str, list[str]]:
         """Return the paths of the arrays that a restore must leave alone, by part.
 
         Training has put other arrays in their places, and something may still use their memory.
@@ -199,7 +199,7 @@ class OriginalArrays:
     def guess_replaced(
         self, parts: Mapping[str, Any], in_place: Collection[str]
     ) -> dict[str, list[str]]:
-        """Like ``replaced``, for a snapshot that does not list them.
+        """Like ``list_replaced``, for a snapshot that does not list them.
 
         ``in_place`` names the trees that the script has never replaced.
         """

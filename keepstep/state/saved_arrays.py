@@ -153,7 +153,7 @@ class ReadBatch:
             read = _PendingRead(array, chunk, within=box[1:], target=target_rows)
             self._reads_by_holder[array.holder].append(read)
 
-    def new(self, array: SavedArray, device: Any = "cpu") -> Any:
+    def read_into_new(self, array: SavedArray, device: Any = "cpu") -> Any:
         """Return a new array that will get the bytes. Only a tensor goes to ``device``."""
         dtype = array.dtype
         if array.spec.kind == "torch":
@@ -186,7 +186,7 @@ def load_tree(tree: Any) -> Any:
     Raises StateUnavailable.
     """
     with ReadBatch() as reads:
-        loaded = {array: reads.new(array) for array in iter_saved_arrays(tree)}
+        loaded = {array: reads.read_into_new(array) for array in iter_saved_arrays(tree)}
     for array in loaded:
         if array.spec.kind == "scalar":
             loaded[array] = loaded[array][()]  # it was read as an array without dimensions

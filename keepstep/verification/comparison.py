@@ -43,7 +43,7 @@ class ValueDistance(NamedTuple):
     kind: ReadingKind
     is_equal: bool
     raw: float  # the distance of all elements
-    total: float  # the part of that which the spacing of its type cannot explain
+    beyond_resolution: float  # the part of that which the spacing of its type cannot explain
     resolution: float  # the spacing of its type
     # The distance without the eighth of the elements that differ most. None unless the value is a
     # major array with many changed elements, because rounding could dominate it.
@@ -117,7 +117,9 @@ def _find_other_differences(
     paths = [
         distance.path
         for distance in distances
-        if distance.kind in _MAYBE_TIMES and distance.total > tolerance and distance is not decisive
+        if distance.kind in _MAYBE_TIMES
+        and distance.beyond_resolution > tolerance
+        and distance is not decisive
     ]
     return paths[:MAX_NAMED]
 
@@ -137,7 +139,7 @@ def measure_distance(
             first.kind,
             is_equal=False,
             raw=math.inf,
-            total=math.inf,
+            beyond_resolution=math.inf,
             resolution=0.0,
             trimmed=None,
         )
@@ -161,7 +163,7 @@ def measure_distance(
         first.kind,
         is_equal=readings_equal(first, repeated),
         raw=_divide_sums(error, update),
-        total=_divide_sums((error - spacing).clip(0), update),
+        beyond_resolution=_divide_sums((error - spacing).clip(0), update),
         resolution=_divide_sums(spacing, update),
         trimmed=trimmed,
     )
@@ -173,7 +175,7 @@ def judge_distances(distances: list[ValueDistance]) -> tuple[Verification, Value
     if not unequal:
         return Verification.EXACT, None
     for distance in unequal:
-        if distance.kind is ReadingKind.RATE and distance.total >= DIFFERS:
+        if distance.kind is ReadingKind.RATE and distance.beyond_resolution >= DIFFERS:
             return Verification.DIFFERS, distance
 
     # If large arrays differ, kernels may round in other ways. Then small values prove no fault,
@@ -183,16 +185,19 @@ def judge_distances(distances: list[ValueDistance]) -> tuple[Verification, Value
         verification, decisive = _judge_large_arrays(large)
         if verification.has_passed:
             for distance in unequal:
-                if distance.kind is not ReadingKind.MINOR and distance.total >= DIFFERS_ALONE:
+                if (
+                    distance.kind is not ReadingKind.MINOR
+                    and distance.beyond_resolution >= DIFFERS_ALONE
+                ):
                     return Verification.UNVERIFIED, distance
         return verification, decisive
 
     for distance in unequal:
-        if distance.total >= DIFFERS:
+        if distance.beyond_resolution >= DIFFERS:
             return Verification.DIFFERS, distance
     # A coarse type could hide a fault, so its resolution counts against a pass.
-    worst = max(unequal, key=lambda distance: distance.total + distance.resolution)
-    if worst.total + worst.resolution <= CLOSE:
+    worst = max(unequal, key=lambda distance: distance.beyond_resolution + distance.resolution)
+    if worst.beyond_resolution + worst.resolution <= CLOSE:
         return Verification.CLOSE, worst
     return Verification.UNVERIFIED, worst
 
@@ -211,7 +216,7 @@ def _judge_large_arrays(unequal: list[ValueDistance]) -> tuple[Verification, Val
     by_distance = sorted(unequal, key=lambda array: array.raw)
     typical = by_distance[(len(by_distance) - 1) // 2]  # the lower median
     are_all_near = all(
-        trimmed.get(array, 0.0) <= CLOSE and array.total < DIFFERS for array in unequal
+        trimmed.get(array, 0.0) <= CLOSE and array.beyond_resolution < DIFFERS for array in unequal
     )
     if typical.raw <= CLOSE and are_all_near:
         return Verification.CLOSE, typical

@@ -20,9 +20,8 @@ class NanWatch:
         self._ruined_paths: set[str] = set()  # paths with NaN, while the weights count as ruined
         self._first_readings: StateSample = {}
         self._clean_paths: set[str] = set()  # paths without NaN in their first sample
-        self._trained_paths: set[str] = (
-            set()
-        )  # of these, the ones that have changed without getting NaN
+        # Of these, the ones that have changed without getting NaN.
+        self._trained_paths: set[str] = set()
 
     def is_ruined(self, sample: StateSample) -> bool | None:
         """Return whether NaN has ruined the weights, or None if the sample proves nothing."""

@@ -104,7 +104,7 @@ class ReconcilePlan:
 
     steps: tuple[JobUpdate, ...]
     look_again_at: float | None  # Unix seconds; None: only when something changes
-    sweep: tuple[RemoveGroup, ...] = ()  # stray groups to remove
+    stray_removals: tuple[RemoveGroup, ...] = ()  # stray groups to remove
     # Job id -> log message about a decision or booking that failed.
     broken: dict[str, str] = field(default_factory=dict)
     demand: ClusterDemand = ()

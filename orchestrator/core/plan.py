@@ -15,7 +15,7 @@ from orchestrator.core.ledger.booking import book_time
 from orchestrator.core.lifecycle import chains, inactive_jobs, transitions
 from orchestrator.core.lifecycle.group_spec import StorageLayout
 from orchestrator.core.lifecycle.inactive_jobs import is_waiting_for_nodes
-from orchestrator.core.lifecycle.kept_snapshots import spare_snapshots, update_snapshot_site
+from orchestrator.core.lifecycle.kept_snapshots import keep_needed_snapshots, update_snapshot_site
 from orchestrator.core.lifecycle.pauses import watch_pause
 from orchestrator.core.lifecycle.preemptibility import has_overstayed
 from orchestrator.core.model.claims import EvictionKind
@@ -74,8 +74,8 @@ def plan_jobs(
     return ReconcilePlan(
         steps=tuple(steps.values()),
         look_again_at=min((at for at in deadlines if at is not None), default=None),
-        sweep=tuple(
-            spare_snapshots(RemoveGroup(job_id, number), orphan_owners.get(job_id))
+        stray_removals=tuple(
+            keep_needed_snapshots(RemoveGroup(job_id, number), orphan_owners.get(job_id))
             for job_id, number in sorted(world.orphaned_groups)
         ),
         broken=broken,

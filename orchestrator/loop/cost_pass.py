@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from keepstep.reasons import EventReason, Reason
 from orchestrator.adapters.db.repositories.cost_limits import OwnerT, SqlCostLimits
-from orchestrator.core.ledger.booking import HOLDING, unposted_s
+from orchestrator.core.ledger.booking import BILLED_STATES, unposted_s
 from orchestrator.core.ledger.cost_alerts import list_cost_alerts
 from orchestrator.core.ledger.totals import LedgerQuery
 from orchestrator.core.model.cost_limits import CostLimit, CurrentSpending, evaluate_limit
@@ -23,7 +23,7 @@ from orchestrator.core.model.periods import HOUR
 from orchestrator.core.model.projects import Project
 from orchestrator.core.notifications.messages import NoticeEvent, Notification
 from orchestrator.services.event_log import log_events
-from orchestrator.services.jobs.results.costs import CostService, select_limited
+from orchestrator.services.jobs.results.costs import CostService, build_limit_query
 
 PAUSE_DELAY_S = 2.0  # besides one step, from the pass before the limit until the ranks have paused
 # Near the limit, a sum that took longer than FAST_SUM_S is reused for REUSE_FACTOR times that long.
@@ -67,7 +67,7 @@ class CostPass:
         running_attempts: defaultdict[str, list[Attempt]] = defaultdict(list)
         for job in world.jobs:
             attempt = world.attempts.get(job.id)
-            if attempt is not None and attempt.state in HOLDING:
+            if attempt is not None and attempt.state in BILLED_STATES:
                 for key in (job.id, job.member_of, f"project {job.project}"):
                     running_attempts[key].append(attempt)
 
@@ -83,7 +83,7 @@ class CostPass:
                 return owner
             spending = self._measure_spending(
                 key,
-                select_limited(owner, limit),
+                build_limit_query(owner, limit),
                 limit,
                 running_attempts[key],
                 previous_spending.get((key, limit)),

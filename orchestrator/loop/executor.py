@@ -113,10 +113,14 @@ class ActionExecutor:
         match action:
             case CreateGroup(spec, secret_names):
                 self._groups.create(
-                    self._with_user(spec), self._secrets.of(spec.job_id, secret_names), fence
+                    self._with_user(spec),
+                    self._secrets.decrypt_for_job(spec.job_id, secret_names),
+                    fence,
                 )
             case ReviseGroup(spec, secret_names):
-                self._groups.revise(spec, self._secrets.of(spec.job_id, secret_names), fence)
+                self._groups.revise(
+                    spec, self._secrets.decrypt_for_job(spec.job_id, secret_names), fence
+                )
             case GrantNodes(spec, grant):
                 self._groups.grant(spec, grant, fence)
             case EndGroup(job_id, attempt, grace_s, save, will_resume):

@@ -285,7 +285,7 @@ class ExperimentLoop:
             or decision.members
             or decision.starts
             or decision.promotions
-            or decision.cancels
+            or decision.cancels_members
             or decision.events
         )
         if has_changes:
@@ -329,13 +329,16 @@ class ExperimentLoop:
             if sweep.metric and member_job is not None:
                 score = reads.get(
                     (member_job.id, str(member_job.stop_at)),
-                    partial(self._measurements.score, member_job, sweep.metric.name),
+                    partial(self._measurements.read_score, member_job, sweep.metric.name),
                 )
                 if score is not None:
                     scores[member.number] = score
         is_idle = not (experiment.active or due) and state.started == state.total
         return replace(
-            experiment, due=due, scores=scores, everyone=sets.everyone(job.id) if is_idle else ()
+            experiment,
+            due=due,
+            scores=scores,
+            all_members=sets.list_all_members(job.id) if is_idle else (),
         )
 
     def _observe_study(
@@ -349,16 +352,18 @@ class ExperimentLoop:
             if trial_job is None:
                 continue
             if trial_job.state.final:
-                read_result = partial(self._measurements.ended, trial_job, study.metric)
+                read_result = partial(self._measurements.read_ended_trial, trial_job, study.metric)
                 result = reads.get((trial_job.id, "all"), read_result)
                 if result is not None:
                     trials[member.name] = result
                 continue
             curve = None
             if study.until is not None and trial_job.step:  # it may have reached the target
-                read_curve = partial(self._measurements.curve, trial_job, study.metric)
+                read_curve = partial(self._measurements.read_curve, trial_job, study.metric)
                 curve = reads.get((trial_job.id, "curve"), read_curve, once=True)
-            trials[member.name] = replace(self._measurements.running(trial_job), curve=curve or ())
+            trials[member.name] = replace(
+                self._measurements.read_running_trial(trial_job), curve=curve or ()
+            )
         if experiment.active:
             return replace(experiment, trials=trials)
         now = self._clock.now()

@@ -58,7 +58,7 @@ class LeaderElector:
         self._last_pass_at: float | None = None
         self._stopping = threading.Event()
         self._thread: threading.Thread | None = None
-        self.lost = 0  # how often another server took over
+        self.leases_lost = 0  # how often another server took over
 
     @property
     def fence(self) -> int | None:
@@ -93,7 +93,7 @@ class LeaderElector:
         if lease is not None and lease.fence == fence:
             self._held_lease = None
             self._observation = None
-            self.lost += 1
+            self.leases_lost += 1
             _log.warning("another server took over, so lease %d of this server has ended", fence)
 
     def beat(self) -> None:

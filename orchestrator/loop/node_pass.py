@@ -108,13 +108,13 @@ class NodePass:
         world = apply_cordons(
             world, records, now, monitored=self._monitors is not None, proofs=observed.proofs
         )
-        self._capacity.look(world, fence, now)
+        self._capacity.update(world, fence, now)
         memory_percent = {
             name: report.usage.memory_percent
             for name, report in self._reports.items()
             if report.usage.memory_percent
         }
-        idle_gpus = self._usage.look(world, records, self._reports, fence, now)
+        idle_gpus = self._usage.update(world, records, self._reports, fence, now)
         return replace(world, memory_percent=memory_percent, idle_gpus=idle_gpus)
 
     def _observe(
@@ -322,7 +322,7 @@ class CapacityMeter:
         self._counted_at = 0.0
         self._saved_at = 0.0
 
-    def look(self, world: ClusterView, fence: int, now: float) -> None:
+    def update(self, world: ClusterView, fence: int, now: float) -> None:
         """Count the GPUs and save their time, when due. Raises LeaseLost, Unavailable."""
         if fence != self._fence:  # another server may have recorded the time since the last look
             self._fence = fence

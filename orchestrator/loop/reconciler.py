@@ -156,7 +156,7 @@ class Reconciler:
             self.errors,
             self.last_pass_at,
             leads,
-            self._lease.lost,
+            self._lease.leases_lost,
         )
 
     def start(self) -> None:
@@ -213,7 +213,7 @@ class Reconciler:
         saved_steps, conflicts = self._save(plan, fence)
         self.last_pass_at = self._clock.now()
         actions = [action for step in saved_steps for action in step.actions]
-        self._executor.start([*actions, *plan.sweep])
+        self._executor.start([*actions, *plan.stray_removals])
         if world.nodes is not None:
             self._autoscaling.ask_for(plan.demand, now)
         self._warm_free_nodes(world, now)

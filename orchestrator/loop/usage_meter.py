@@ -34,7 +34,7 @@ class UsageMeter:
         self._idle: dict[str, IdleGpus] = {}
         self._looked_at = 0.0
 
-    def look(
+    def update(
         self,
         world: ClusterView,
         records: Mapping[str, NodeRecord],

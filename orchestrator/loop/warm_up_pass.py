@@ -198,7 +198,7 @@ class WarmUpPass:
         try:
             # Only the build of a runtime needs the values of the secrets.
             secrets = (
-                self._secrets.of(job.id, secret_names)
+                self._secrets.decrypt_for_job(job.id, secret_names)
                 if job.spec.runtime
                 else Secrets(dict.fromkeys(secret_names, ""))
             )

@@ -100,7 +100,9 @@ class ClusterObserver:
         if nodes is not None:
             orphaned_groups = self._find_orphaned_groups({job.id: job for job in jobs}, attempts)
         sets = {job.id: job for job in self._store.sets.open()}
-        locked = self._secrets.locked([job for job in jobs if job.state is JobState.PENDING])
+        locked = self._secrets.find_locked_jobs(
+            [job for job in jobs if job.state is JobState.PENDING]
+        )
         rules = self._rules
         if jobs or sets:  # an idle server need not read the projects
             sets_run_s = {job.id: job.set_state.run_s for job in sets.values() if job.set_state}

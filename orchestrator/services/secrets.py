@@ -55,7 +55,7 @@ class JobSecrets:
         except Locked as error:
             raise Unavailable(f"secrets cannot be encrypted: {error}") from error
 
-    def of(self, job_id: str, names: Iterable[str]) -> Secrets:
+    def decrypt_for_job(self, job_id: str, names: Iterable[str]) -> Secrets:
         """Return the job's secrets.
 
         Raises Locked if one of ``names`` is missing or cannot be decrypted.
@@ -79,10 +79,10 @@ class JobSecrets:
         if not new and set(names) == set(parent.spec.secrets):
             return self._store.sealed(parent.id)
         kept = [name for name in names if name not in new]
-        old = self.of(parent.id, kept).values
+        old = self.decrypt_for_job(parent.id, kept).values
         return self.seal({name: old[name] for name in kept} | dict(new))
 
-    def same(self, job_id: str, sealed: str | None) -> bool:
+    def has_same_secrets(self, job_id: str, sealed: str | None) -> bool:
         """Return whether the job has the same secrets as ``sealed``. Raises Locked."""
         stored = self._store.sealed(job_id)
         if stored == sealed:
@@ -92,7 +92,7 @@ class JobSecrets:
         # Encrypting the same values twice gives different texts.
         return self._vault.open(stored) == self._vault.open(sealed)
 
-    def locked(self, jobs: Iterable[Job]) -> dict[str, str]:
+    def find_locked_jobs(self, jobs: Iterable[Job]) -> dict[str, str]:
         """Return the jobs whose secrets cannot be decrypted, each with the reason.
 
         Tries each job only once.
@@ -108,7 +108,7 @@ class JobSecrets:
 
     def _explain_lock(self, job: Job) -> str | None:
         try:
-            self.of(job.id, job.spec.secrets)
+            self.decrypt_for_job(job.id, job.spec.secrets)
         except Locked as error:
             return f"its secrets cannot be decrypted: {error}; {REMEDY}"
         return None

@@ -35,5 +35,5 @@ def test_the_network_check_uses_every_gpu_of_both_nodes(monkeypatch: pytest.Monk
     monkeypatch.setenv("PYTHONPATH", SIMULATED["PYTHONPATH"])
     config, rendezvous = replace(load_config(), check_timeout_seconds=600), Rendezvous(LOOPBACK, free_port(), gpus=2)
     with ThreadPoolExecutor() as pool:
-        results = pool.map(lambda node: CheckRunner(config, "", ["0", "1"]).network(rendezvous, node, LOOPBACK), (0, 1))
+        results = pool.map(lambda node: CheckRunner(config, "", ["0", "1"]).run_network_check(rendezvous, node, LOOPBACK), (0, 1))
     assert [result.message.partition(" at ")[0] for result in results] == ["4 GPUs summed 256 MB"] * 2

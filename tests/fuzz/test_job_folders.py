@@ -54,7 +54,7 @@ def test_file_indexes(tmp_path: Path, count: int) -> None:
         with seeded(seed) as rng, contextlib.suppress(RefusedError):
             name, top = rng.choice([("files", "work"), ("outputs", "outputs")])
             folder.child(name).write("model.json", [mutate_json(honest[name], rng)])
-            found = files.below(top)
+            found = files.list_files_below(top)
             assert not any(".." in file.stored_at.split("/") for file in found)
             files.pack_folder(top, found, 0.0)
     folder.remove_all()

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from orchestrator.adapters.db.repositories.ledger import SqlLedger
 from orchestrator.core.actions import JobUpdate
-from orchestrator.core.ledger.booking import HOLDING, UNWATCHED_START_S
+from orchestrator.core.ledger.booking import BILLED_STATES, UNWATCHED_START_S
 from orchestrator.core.ledger.totals import LedgerQuery
 from orchestrator.core.model.entities import Attempt
 from orchestrator.core.model.periods import BucketAmounts, add_buckets
@@ -41,7 +41,7 @@ class Audit:
         for period in step.periods:
             if min(period.buckets.values(), default=0) < 0 or abs(sum(period.buckets.values()) - period.seconds) > 1e-3:
                 raise Violation(f"buckets are never negative, and fill their period: {period}")
-        if attempt.state not in HOLDING and key not in self._final:
+        if attempt.state not in BILLED_STATES and key not in self._final:
             self._final[key] = self._booked(key)
             held, (least, most) = sum(self._final[key].values()), self._truth(key, attempt)
             self.exact += least == most > 0

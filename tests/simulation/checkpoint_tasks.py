@@ -66,7 +66,7 @@ class Storage:
         """As ``generation_in_storage``, but only from checkpoints."""
         return max((c.generation for c in self.found(job_id) if c.attempt == attempt), default=-1)
 
-    def listed(self, url: str, *, expected: bool) -> dict[str, CheckpointRecord]:
+    def list_records(self, url: str, *, expected: bool) -> dict[str, CheckpointRecord]:
         """As the Checkpoints port."""
         return self.commits.get(url.rpartition("/")[2], {})
 

@@ -109,7 +109,7 @@ def check_job(before: Job, after: Job, storage: Storage) -> None:
         raise Violation(f"final is final: {before.state}/{before.reason} -> {after.state}/{after.reason}")
     if after.reason not in {*Reason}:
         raise Violation(f"reasons are those of the table: {after.reason}")
-    discards = after.state.final and before.state in (JobState.PENDING, JobState.SUSPENDED) and before.turn.kept
+    discards = after.state.final and before.state in (JobState.PENDING, JobState.SUSPENDED) and before.turn.kept_site
     if discards and "are lost" not in after.message:
         raise Violation(f"a job that ends with kept snapshots says what is lost: {after.message!r}")
     if after.state.final and after.ended_at is None:

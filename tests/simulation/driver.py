@@ -132,7 +132,7 @@ class Run:
         lease = LeaderElector(self.leases, f"server {which}", "cluster", self.wake, monotonic=self.clock.now)
         reconciler = Reconciler(
             self.store, self.cluster, self.cluster, self.clocks[which], ROOTS, self.wake, lease, self.secrets,
-            self.inventory.settle, submit=at_once,
+            self.inventory.refresh_after_attempt, submit=at_once,
             ranks_may_outlive_ray=self.cluster.cuts_off, monotonic=self.clock.now, node_pass=node_pass, rules=self.rules,
         )  # fmt: skip
         return lease, reconciler

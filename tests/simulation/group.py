@@ -260,7 +260,7 @@ class SimGroup:
             before = self.group.members, self.group.generation.number
             decision, unsaved = self.shell.decide(seen, now)
             self.storage.logs.launch(self.group)
-            self._saving = (self.shell.saved(now), self.shell.keepers) if unsaved else None
+            self._saving = (self.shell.build_saved_state(now), self.shell.keepers) if unsaved else None
             if self.group.stage is CoordinatorState.ENDED and stage is not CoordinatorState.ENDED:
                 self.over_at = now
                 self._check_outage()
@@ -308,8 +308,8 @@ class SimGroup:
         self._saving = None
 
     def _order(self, action: CoordinatorAction, now: float) -> None:
-        spec, recipients = self.group.spec, self.shell.recipients(action)
-        state: SavedGroup | StateStamp | None = self.shell.saved(now) if isinstance(action, FollowsState) else None
+        spec, recipients = self.group.spec, self.shell.list_recipients(action)
+        state: SavedGroup | StateStamp | None = self.shell.build_saved_state(now) if isinstance(action, FollowsState) else None
         if isinstance(state, SavedGroup) and not self.shell.carries_state(recipients):
             if not self._keep(state, self.shell.keepers):
                 return
@@ -419,7 +419,9 @@ class SimGroup:
             "agents agree on the lineup": agent.spec.nodes == spec.nodes,
             "ranks run only on saved nodes": self.holds(NodePlace(agent.index, agent.node_id)),
             "a job has one agent per node": len({place.node_id for place in spec.nodes}) == len(spec.nodes),
-            "a job shrinks only as far as allowed": (((self.elastic or self.group.first) and resources.min_nodes) or resources.nodes)
+            "a job shrinks only as far as allowed": (
+                ((self.elastic or self.group.has_never_trained) and resources.min_nodes) or resources.nodes
+            )
             <= len(spec.nodes),
             "a script that needs all nodes saves nothing on fewer": self.elastic
             or len(spec.nodes) == resources.nodes

@@ -95,7 +95,7 @@ class World:
         for _ in range(3):  # a run of misses may take long, but it ends
             known, limit = len(self.safe), self.now + 10 * length_s
             while len(self.safe) == known:
-                assert self.now < limit, f"the safe step stays at {self.root.call.verdict.safe}"
+                assert self.now < limit, f"the safe step stays at {self.root.request.verdict.safe}"
                 self._run_until(self.now + self.weather.round_s)
 
     def _run_until(self, end: float) -> None:
@@ -137,7 +137,7 @@ class World:
         self.root = RoundState.first(self.generation, restored)
         self._checkpoints: set[int] = set()  # that are being written
         for node in self.nodes:
-            node.verdict, node.call, node.protection = self.root.call.verdict, None, None
+            node.verdict, node.call, node.protection = self.root.request.verdict, None, None
             for rank in node.ranks:
                 rank.step, rank.slowness = restored, self.dice.uniform(1, 1.03)
                 self._train(node, rank)
@@ -199,7 +199,7 @@ class World:
     def _send(self) -> None:
         self._answers: list[RoundResponse] = []
         for node in self.nodes:
-            self._within(self.weather.latency_s, partial(self._follow, node, self.root.call))
+            self._within(self.weather.latency_s, partial(self._follow, node, self.root.request))
 
     def _follow(self, node: Node, call: RoundRequest) -> None:
         node.oldest = oldest_usable_step(node.verdict if call.number > 1 else None, call.verdict, max(rank.step for rank in node.ranks))
@@ -231,8 +231,8 @@ class World:
     def _hear(self, answer: RoundResponse) -> None:
         self._answers.append(answer)
         if len(self._answers) == len(self.nodes):
-            before, self.root = self.root.call.verdict, round_rules.decide_round(self.root, merge_responses(self._answers), self.now)
-            call = self.root.call
+            before, self.root = self.root.request.verdict, round_rules.decide_round(self.root, merge_responses(self._answers), self.now)
+            call = self.root.request
             assert call.verdict.safe >= before.safe
             assert call.verdict.next >= before.next
             if call.verdict.safe > before.safe:

@@ -98,12 +98,12 @@ def test_slow_parity_is_given_up_and_tried_again_later() -> None:
     root = decide_round(RoundState(RoundRequest(0, 1, RoundVerdict(4, 4, 5), protected=4)), has(5), 0.0)
     assert decide_round(root, RoundResponse(waiting=True), PATIENCE_S) == root
     root = decide_round(root, RoundResponse(waiting=True, progress=70), now := PATIENCE_S + 1)
-    assert (root.call.verdict, root.call.protected) == (RoundVerdict(5, 5, 71), 0)
+    assert (root.request.verdict, root.request.protected) == (RoundVerdict(5, 5, 71), 0)
     assert "took more than 120 s" in str(root.problem)
     root = decide_round(root, has(71), now + 1)
-    assert (root.call.verdict, root.call.attempt) == (RoundVerdict(71, 71, 72), 0)
+    assert (root.request.verdict, root.request.attempt) == (RoundVerdict(71, 71, 72), 0)
     root = decide_round(decide_round(root, has(72), now + RETRY_S), RoundResponse(progress=72), now + RETRY_S)
-    assert (root.call.protected, root.problem) == (72, None)
+    assert (root.request.protected, root.problem) == (72, None)
 
 
 def test_a_step_that_a_rank_may_be_overwriting_is_not_reported() -> None:
@@ -119,25 +119,25 @@ def test_one_failure_does_not_cost_the_protected_step() -> None:
     root = RoundState(RoundRequest(0, 1, RoundVerdict(4, 5, 5), attempt=1, protected=4))
     for _ in range(TRIES - 1):
         root = decide_round(root, RoundResponse(problem="the other node closed the connection"), 0.0)
-        assert (root.call.verdict.safe, root.call.protected) == (4, 4)
+        assert (root.request.verdict.safe, root.request.protected) == (4, 4)
 
 
 @pytest.mark.parametrize("damaged", [False, True])
 def test_a_damaged_snapshot_costs_only_its_own_parity(damaged: bool) -> None:
     root = RoundState(RoundRequest(0, 1, RoundVerdict(4, 5, 5), attempt=TRIES, protected=4))
     root = decide_round(root, merge_responses([RoundResponse(), RoundResponse(problem="why", damaged=damaged)]), 0.0)
-    assert decide_round(root, RoundResponse(steps=frozenset({6})), 0.0).call.attempt == damaged
+    assert decide_round(root, RoundResponse(steps=frozenset({6})), 0.0).request.attempt == damaged
 
 
 def test_a_damaged_step_does_not_replace_the_safe_one_unless_the_next_is_damaged_too() -> None:
     damaged = RoundResponse(problem="why", damaged=True)
     root = decide_round(RoundState(RoundRequest(0, 1, RoundVerdict(4, 5, 5), attempt=TRIES, protected=4)), damaged, 0.0)
-    assert root.call == RoundRequest(0, 2, RoundVerdict(4, 4, 6), protected=4)
+    assert root.request == RoundRequest(0, 2, RoundVerdict(4, 4, 6), protected=4)
     root = decide_round(root, RoundResponse(steps=frozenset({6})), 0.0)
-    assert decide_round(root, RoundResponse(), 0.0).call.protected == 6
+    assert decide_round(root, RoundResponse(), 0.0).request.protected == 6
     for _ in range(TRIES):
         root = decide_round(root, damaged, 0.0)
-    assert (root.call.verdict.safe, root.call.protected) == (6, 0)
+    assert (root.request.verdict.safe, root.request.protected) == (6, 0)
 
 
 @pytest.mark.parametrize("nodes", [1, 2, 33, 34, 1024])

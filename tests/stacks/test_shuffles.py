@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from keepstep.dataloading.checksums import SeekFailed
-from keepstep.dataloading.streams import DIFFERS, ExactStream, can_seek
+from keepstep.dataloading.streams import OTHER_SAMPLES_WARNING, ExactStream, can_seek
 
 OPERATIONS: dict[str, Callable[[Any], Any]] = {
     "map": lambda stream: stream.map(lambda row: {"n": row["n"] + 1}),
@@ -92,7 +92,7 @@ def test_a_failed_seek_reads_the_stream_again_and_warns() -> None:
     warnings: list[str] = []
     (exact := ExactStream(shuffled(True, seed=2), warnings.append)).load_state_dict(state_after(shuffled(True), 1100))
     assert list(exact) == list(shuffled(True, seed=2))[1100:]
-    assert warnings == [DIFFERS]
+    assert warnings == [OTHER_SAMPLES_WARNING]
 
 
 @pytest.mark.parametrize("change", [{"files": 4}, {"buffer_size": 8}, {"seed": 2}], ids=str)
@@ -104,7 +104,7 @@ def test_a_changed_stream_warns_whatever_its_samples_are(form: str | None, chang
     warnings: list[str] = []
     (exact := ExactStream(build(**change), warnings.append)).load_state_dict(state_after(build(), 300))
     assert list(exact) == list(build(**change))[300:]
-    assert warnings == [DIFFERS]
+    assert warnings == [OTHER_SAMPLES_WARNING]
 
 
 def test_a_position_is_ignored_after_the_library_has_read_on(capsys: pytest.CaptureFixture[str]) -> None:

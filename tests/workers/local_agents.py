@@ -99,7 +99,7 @@ class Led:
         await self._act(*found, *following)
 
     async def _act(self, *actions: CoordinatorAction) -> None:
-        self.tasks.committer.leading = committing_generation(self.group)
+        self.tasks.committer.committing_generation = committing_generation(self.group)
         for action in actions:
             if isinstance(action, AgentOrder):
                 await self.call(action)

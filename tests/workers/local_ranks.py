@@ -77,7 +77,7 @@ class Ranked:
 
     def cgroup(self, rank: int) -> Path | None:
         """Whose counters are watched for a rank."""
-        watch = self.ranks._ranks[rank].signs.memory
+        watch = self.ranks._ranks[rank].liveness.memory
         return watch.folder if watch is not None else None
 
     def log(self, rank: int) -> str:

@@ -89,7 +89,7 @@ def test_checkpoints_that_stop_send_a_notification(tmp_path: Path, allow: Allow,
 
             def is_reported() -> bool:
                 nonlocal step
-                report = local.coordinator.shell.report(local.coordinator._observation(), time.time())
+                report = local.coordinator.core.report(local.coordinator._observation(), time.time())
                 step = look(step.job, step.attempt, GroupView(GroupPresence.PRESENT, report))
                 return bool(build_job_notifications(step))
 

@@ -25,7 +25,7 @@ class _AddressCache:
         self.newest: tuple[float, dict[str, str]] = (-math.inf, {})
         self._lock = threading.Lock()
 
-    def since(self, at: float) -> dict[str, str]:
+    def list_addresses_since(self, at: float) -> dict[str, str]:
         """Return the addresses by node id, from a listing that is no older than ``at``."""
         with self._lock:
             asked_at, addresses = self.newest
@@ -46,9 +46,9 @@ def find_node_address(node_id: str, age_s: float = 0.0) -> str:
     Raises NodeGone.
     """
     now = time.monotonic()
-    address = _listing.since(now - age_s).get(node_id)
+    address = _listing.list_addresses_since(now - age_s).get(node_id)
     if not address:  # the node may have joined after the cached listing
-        address = _listing.since(now).get(node_id)
+        address = _listing.list_addresses_since(now).get(node_id)
     if address is None:
         raise NodeGone(f"node {short_id(node_id)} has left the cluster")
     return address

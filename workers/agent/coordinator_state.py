@@ -62,11 +62,11 @@ class StateKeeper:
         self.kept = replace(self.kept, nodes=nodes)
 
     def forget_file(self) -> None:
-        """Count the file as ``behind``, because it may have been removed."""
+        """Count the file as ``is_file_outdated``, because it may have been removed."""
         self._last_written = CoordinatorBackup()
 
     @property
-    def behind(self) -> bool:
+    def is_file_outdated(self) -> bool:
         """Return whether the file lacks the newest state."""
         return self.kept is not self._last_written
 

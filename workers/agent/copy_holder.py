@@ -250,7 +250,7 @@ class CopyHolder:
                 await self._closed.wait()
 
     async def _exit_without_leader(self) -> None:
-        await self.leader.lost()
+        await self.leader.wait_until_lost()
         try:
             await self._close()
         finally:

@@ -50,7 +50,7 @@ class GenerationController:
         self._trusted_hosts: tuple[str, ...] = ()  # of the newest launch
         self._adoption = AdoptActiveNodes((0, 0), (), ())  # the newest such order
         # The newest generation with a stop order. It must never start again.
-        self.fenced = parts.context.spec.first_generation - 1
+        self.fenced_generation = parts.context.spec.first_generation - 1
         self.stuck_pids: list[int] = []  # processes that the last stop could not end
         # The broken link to a neighbor that made us end this generation.
         self.severed_link: BrokenLink | None = None
@@ -72,7 +72,7 @@ class GenerationController:
 
     def is_current(self, generation: int) -> bool:
         """Return whether this agent has launched ``generation``, and no order has stopped it."""
-        return generation == self._ranks.generation and generation > self.fenced
+        return generation == self._ranks.generation and generation > self.fenced_generation
 
     # stop
 
@@ -80,14 +80,15 @@ class GenerationController:
         """End all ranks up to ``generation``, and list the snapshots that they left."""
         storage = self._context.storage
         # The restart needs the shared disk, so begin to probe it now, once for each generation.
-        if storage.is_local and generation > self.fenced:
+        if storage.is_local and generation > self.fenced_generation:
             storage.reading.start()
         async with self._lock:
-            self.fenced = max(self.fenced, generation)
+            self.fenced_generation = max(self.fenced_generation, generation)
             if self._ranks.generation > generation:  # a later launch has overtaken this order
                 return
             if self.is_stopped:
-                self._parts.files.stopped(generation)  # an earlier agent may have left files
+                # An earlier agent may have left files.
+                self._parts.files.on_ranks_stopped(generation)
             else:
                 await self._stop_ranks(generation)
 
@@ -97,7 +98,8 @@ class GenerationController:
         self.stuck_pids = await self._ranks.stop(generation)
         if self._ranks.all_succeeded:  # the job ends, so later warnings would reach no user
             await asyncio.to_thread(self._parts.recorder.finish_check, self._ranks.generation)
-        self._parts.files.stopped(generation)  # before the survey makes this node count as stopped
+        # Before the survey makes this node count as stopped.
+        self._parts.files.on_ranks_stopped(generation)
         if not self.stuck_pids:
             await self._snapshots.take_survey(self._ranks.generation)
         self._context.notify_change()
@@ -171,7 +173,9 @@ class GenerationController:
         """
         if not await self._can_reach_files():
             return None
-        is_outdated = order.generation <= self.fenced or order.generation < self._ranks.generation
+        is_outdated = (
+            order.generation <= self.fenced_generation or order.generation < self._ranks.generation
+        )
         if is_outdated or not self._launcher.ready:
             return None
         if not self._context.storage.is_local and self._context.spec.restart.resume is None:
@@ -197,7 +201,10 @@ class GenerationController:
             self._launch_ranks(order.launch)
 
     def _may_launch(self, order: LaunchOrder) -> bool:
-        return order.generation > max(self._ranks.generation, self.fenced) and self._launcher.ready
+        return (
+            order.generation > max(self._ranks.generation, self.fenced_generation)
+            and self._launcher.ready
+        )
 
     async def _wait_for_resources(self, order: LaunchOrder) -> bool:
         """Return whether this node has the job's files, kernels and GPUs."""
@@ -210,7 +217,7 @@ class GenerationController:
             return False
         await self._parts.kernels.prepare(order.generation)
         try:
-            return await self._parts.gpu_memory.released(order.generation, LAUNCH_WAIT_S)
+            return await self._parts.gpu_memory.wait_until_released(order.generation, LAUNCH_WAIT_S)
         except GpuOccupied as error:
             self._parts.setup.blame_node(str(error))
             return False

@@ -59,7 +59,7 @@ class LeaderTracker:
         self._last_contact = seconds_since_boot()
         self._last_contact_awake = time.monotonic()
 
-    async def lost(self) -> None:
+    async def wait_until_lost(self) -> None:
         """Wait until this agent has no leader any more, or until its raylet has ended."""
         while True:
             await asyncio.sleep(CHECK_INTERVAL_S)

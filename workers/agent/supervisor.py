@@ -53,7 +53,7 @@ class AgentSupervisor:
         tasks.start(self._parts.setup.run())
         tasks.start(self._watch_ranks())
         tasks.start(self._exit_without_leader())
-        tasks.start(self._parts.kernels.keep())
+        tasks.start(self._parts.kernels.store_until_closed())
         tasks.start(self._watch_folders())
         if find_strategy(spec.framework, spec.strategy).peer_variables:
             tasks.start(self._watch_ports())
@@ -92,7 +92,7 @@ class AgentSupervisor:
 
     async def _save_coordinator_state(self) -> None:
         keeper = self._parts.keeper
-        if keeper.behind and not self._context.is_closed:
+        if keeper.is_file_outdated and not self._context.is_closed:
             with contextlib.suppress(OSError):
                 await asyncio.to_thread(keeper.write)
 
@@ -103,7 +103,7 @@ class AgentSupervisor:
             await asyncio.sleep(PROBE_S)
             has_restored = any(report.restored_at for report in self._ranks.reports())
             links.probe(restart_is_cheap=has_restored)
-            broken = links.broken()
+            broken = links.list_broken()
             if broken:
                 self._generations.stop_for_broken_link(broken[0])
                 self._context.notify_change()
@@ -151,7 +151,7 @@ class AgentSupervisor:
 
     async def _exit_without_leader(self) -> None:
         """End everything and exit once no coordinator can reach this agent any more."""
-        await self._leader.lost()
+        await self._leader.wait_until_lost()
         if self._context.is_closed:
             return
         has_snapshots = self._parts.snapshots.inheritance.lineage is not None

@@ -87,7 +87,7 @@ class CheckpointRef:
     attempt: int
     generation: int
     problem: CheckpointProblem | None
-    manifest: bool  # whether a manifest exists, readable or not
+    has_manifest: bool  # whether a manifest exists, readable or not
     record: CheckpointRecord | None = None
     abandoned: bool = False  # by a rollback
 
@@ -132,19 +132,27 @@ def list_checkpoints(
                 )
             refs.append(
                 CheckpointRef(
-                    folder.url, *step_attempt_generation, problem=None, manifest=True, record=record
+                    folder.url,
+                    *step_attempt_generation,
+                    problem=None,
+                    has_manifest=True,
+                    record=record,
                 )
             )
         except StateError as error:
             problem = classify_read_error(error)
             has_manifest = folder.size(MANIFEST) is not None
             refs.append(
-                CheckpointRef(folder.url, *step_attempt_generation, problem, manifest=has_manifest)
+                CheckpointRef(
+                    folder.url, *step_attempt_generation, problem, has_manifest=has_manifest
+                )
             )
         except OSError as error:
             storage_error = error
             problem = classify_read_error(error)
-            refs.append(CheckpointRef(folder.url, *step_attempt_generation, problem, manifest=True))
+            refs.append(
+                CheckpointRef(folder.url, *step_attempt_generation, problem, has_manifest=True)
+            )
     if storage_error is not None and all(ref.problem for ref in refs):
         raise storage_error  # storage failed, not the checkpoints
     if not refs:
@@ -222,12 +230,18 @@ def find_imported_checkpoint(url: str, step: int) -> CheckpointRef:
                 f"it was replaced by a checkpoint of step {record.step} after the job was submitted"
             )
         return CheckpointRef(
-            url, step, record.attempt, record.generation, problem=None, manifest=True, record=record
+            url,
+            step,
+            record.attempt,
+            record.generation,
+            problem=None,
+            has_manifest=True,
+            record=record,
         )
     except StateError as error:
         # Add the URL to the message, but keep the error's class, which decides the kind of problem.
         problem = classify_read_error(type(error)(f"{url}: {error}"))
-        return CheckpointRef(url, step, attempt=0, generation=0, problem=problem, manifest=True)
+        return CheckpointRef(url, step, attempt=0, generation=0, problem=problem, has_manifest=True)
 
 
 def inspect_checkpoint(url: str, world_size: int | None) -> int:

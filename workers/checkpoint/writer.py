@@ -82,16 +82,16 @@ ProgressCallback = Callable[[int, int], None]
 class _PlannedFile:
     """A file to write.
 
-    ``holders``: the slot of each array, by path. ``frozen``: the paths that go into a frozen file
-    instead.
+    ``part_by_path``: the slot of each array, by path. ``frozen_paths``: the paths that go into a
+    frozen file instead.
     """
 
     name: str
     specs: Sequence[LeafSpec]
-    frozen: frozenset[str]
+    frozen_paths: frozenset[str]
     tied: Mapping[str, str]
     tree: SavedTree | None
-    holders: Mapping[str, PinnedPart]
+    part_by_path: Mapping[str, PinnedPart]
 
     @property
     def stage_specs(self) -> list[LeafSpec]:
@@ -105,7 +105,7 @@ class _PlannedFile:
         """Return the total size of the current stage's arrays that have a NaN near their start."""
         return nan_bytes(
             self.stage_specs,
-            {spec.path: self.holders[spec.path].slot.arrays[spec.path] for spec in self.specs},
+            {spec.path: self.part_by_path[spec.path].slot.arrays[spec.path] for spec in self.specs},
         )
 
 
@@ -429,15 +429,17 @@ def _write_planned_file(
 
     ``remove_unneeded`` relies on this order. Returns the manifest entries of both.
     """
-    changing_specs = [spec for spec in file.specs if spec.path not in file.frozen]
-    frozen_specs = [spec for spec in file.specs if spec.path in file.frozen]
-    frozen_content = _FileContent(plan_file(frozen_specs, file.tied, None), file.holders)
-    frozen_entries = [frozen_content.as_frozen(node_index, meter)] if file.frozen else []
+    changing_specs = [spec for spec in file.specs if spec.path not in file.frozen_paths]
+    frozen_specs = [spec for spec in file.specs if spec.path in file.frozen_paths]
+    frozen_content = _FileContent(plan_file(frozen_specs, file.tied, None), file.part_by_path)
+    frozen_entries = (
+        [frozen_content.build_frozen_entry(node_index, meter)] if file.frozen_paths else []
+    )
     frozen_names = [entry.name for entry in frozen_entries]
     main_plan = plan_file(changing_specs, file.tied, file.tree, frozen_names)
-    main_content = _FileContent(main_plan, file.holders)
+    main_content = _FileContent(main_plan, file.part_by_path)
     size, xxh3 = folder.write(file.name, main_content.chunks(meter.add))
-    main_entry = main_content.entry(file.name, size, xxh3, node_index)
+    main_entry = main_content.build_entry(file.name, size, xxh3, node_index)
     for frozen_entry in frozen_entries:
         try:
             with meter.reading() as report:
@@ -473,13 +475,13 @@ class _FileContent:
         self._index = checksums.sums() + self.plan.text
         yield self._index
 
-    def entry(self, name: str, size: int, xxh3: str, node_index: int) -> FileEntry:
+    def build_entry(self, name: str, size: int, xxh3: str, node_index: int) -> FileEntry:
         """Return the file's entry for the manifest. Call it after the last chunk."""
         return FileEntry(
             name, size, xxh3, node_index, len(self._index), xxhash.xxh3_64_hexdigest(self._index)
         )
 
-    def as_frozen(self, node_index: int, meter: _ProgressMeter) -> FileEntry:
+    def build_frozen_entry(self, node_index: int, meter: _ProgressMeter) -> FileEntry:
         """Return the entry of this content as a frozen file, without writing it.
 
         A frozen file is named after its checksums, so this reads all of its arrays.
@@ -490,7 +492,7 @@ class _FileContent:
             for chunk in self.chunks(report):
                 digest.update(chunk)
                 size += len(chunk)
-        return self.entry(
+        return self.build_entry(
             frozen_file(digest.hexdigest(), xxhash.xxh3_64_hexdigest(self._index)),
             size,
             digest.hexdigest(),

@@ -536,9 +536,8 @@ class GroupReport:
     best_step: int | None = None
     counted_step: int | None = None  # see ``StepProgress``
     longest_pause: float = 0.0  # longest harmless time between two steps, seconds
-    metrics: Annotated[dict[ShortText, MetricValue], _RECORDS] = field(
-        default_factory=dict
-    )  # newest metrics of the first and the last rank
+    # Newest metrics of the first and the last rank.
+    metrics: Annotated[dict[ShortText, MetricValue], _RECORDS] = field(default_factory=dict)
     failures: Annotated[tuple[Failure, ...], ValueLimits(10_000)] = ()
     incidents: Annotated[tuple[Incident, ...], ValueLimits(200)] = ()
     events: Annotated[tuple[GroupEvent, ...], _RECORDS] = ()

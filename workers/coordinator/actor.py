@@ -103,7 +103,7 @@ class Coordinator:
         # In a large job, the garbage collector would otherwise scan all reports again and again.
         gc.set_threshold(max(gc.get_threshold()[0], GC_THRESHOLD_PER_RANK * spec.processes))
         self.clock = SteadyClock()
-        self.shell = CoordinatorCore(spec, fence, self.clock.now())
+        self.core = CoordinatorCore(spec, fence, self.clock.now())
         self._stalls = StallDetector(STALL_CHECK_S)
         self._pace = DecisionPacer()
         self.agents = AgentPool(
@@ -118,8 +118,8 @@ class Coordinator:
         self._lapse_s = 0.0  # stalls that no decision has accounted for yet
         self.checkpoints = CheckpointTasks(
             spec,
-            self.agents.call,
-            self.agents.each,
+            self.agents.broadcast,
+            self.agents.list_senders,
             self._save_progress,
             self.clock.now,
             self._pace.wake,
@@ -134,7 +134,7 @@ class Coordinator:
 
     @property
     def group(self) -> Group:
-        return self.shell.group
+        return self.core.group
 
     # control loop
 
@@ -165,7 +165,7 @@ class Coordinator:
         while not self.agents.closed:
             await asyncio.sleep(POLL_S)
             await self._shutdowns.read(self.group)
-            if not self._shutdowns.found:
+            if not self._shutdowns.shutdowns:
                 continue
             self._pace.wake()
             if self.group.stage is not CoordinatorState.ENDED:
@@ -184,7 +184,7 @@ class Coordinator:
         lapse_s = self._stalls.missed_s()
         if lapse_s:
             _log.warning("this coordinator did not run for %.1f s; deadlines are extended", lapse_s)
-            self.agents.excuse(lapse_s)
+            self.agents.discount_stall(lapse_s)
             self._lapse_s += lapse_s
 
     def _decide(self) -> float | None:
@@ -194,7 +194,7 @@ class Coordinator:
         """
         self._excuse()
         had_ended = self.group.stage is CoordinatorState.ENDED
-        version_before = self.shell.version
+        version_before = self.core.version
         observation = replace(
             self._observation(),
             results=self.checkpoints.results(),
@@ -203,18 +203,19 @@ class Coordinator:
         )
         self._notes = []
         self._lapse_s = 0.0
-        decision, must_save = self.shell.decide(observation, self.clock.now())
+        decision, must_save = self.core.decide(observation, self.clock.now())
         # Pass the new state on to the helpers.
         self.agents.track(self.group)
         self.checkpoints.committer.spec = self.group.spec
-        self.checkpoints.committer.leading = committing_generation(self.group)
-        self.listing.keep_up()
+        self.checkpoints.committer.committing_generation = committing_generation(self.group)
+        self.listing.follow_decision()
         if must_save and not _will_save_state(decision.actions, self._running):
-            self.agents.save(self.shell.saved(self.clock.now()), self.shell.keepers)
-        if self.shell.version != version_before:
-            self._notifier.look(self.group)  # wakes the server if the change is important
+            self.agents.save(self.core.build_saved_state(self.clock.now()), self.core.keepers)
+        if self.core.version != version_before:
+            # Wakes the server if the change is important.
+            self._notifier.notify_if_changed(self.group)
         if self.group.stage is CoordinatorState.ENDED and not had_ended:
-            self._tasks.append(asyncio.create_task(self.listing.leave_outcome()))
+            self._tasks.append(asyncio.create_task(self.listing.store_outcome()))
         for action in decision.actions:
             if isinstance(action, CheckpointTask):
                 self.checkpoints.start(action)
@@ -226,13 +227,13 @@ class Coordinator:
     def _observation(self) -> GroupObservation:
         """Return what the agents, storage and the running tasks have reported so far."""
         members = tuple(
-            self.agents.seen.get(place.index) or AgentObservation(place.index, status=None)
+            self.agents.observations.get(place.index) or AgentObservation(place.index, status=None)
             for place in self.group.members
         )
         active_count = len(self.group.spec.nodes)  # they come first among the members
         return GroupObservation(
             members[:active_count],
-            self.listing.found,
+            self.listing.entries,
             self.listing.problem,
             past_generation=self.listing.past_generation,
             after_rollbacks=self.listing.after_rollbacks,
@@ -244,7 +245,7 @@ class Coordinator:
             outputs=self._outputs,
             last_step=self.listing.last_step,
             released=frozenset(self.agents.released),
-            shutdowns=self._shutdowns.found,
+            shutdowns=self._shutdowns.shutdowns,
         )
 
     def _save_progress(self) -> SaveProgress | None:
@@ -256,18 +257,18 @@ class Coordinator:
 
     async def _take_over(self) -> None:
         """Find or create the agents, restore the newest state, and lead with a higher term."""
-        answers = await self.agents.find(lambda: self.shell.end_request is not None)
+        answers = await self.agents.find(lambda: self.core.end_request is not None)
         # The deadlines in the saved state use the previous coordinator's clock, so catch up with
         # it.
-        continue_at = self.shell.take_over(answers.values(), self.clock.now())
+        continue_at = self.core.take_over(answers.values(), self.clock.now())
         self.clock.reach(continue_at)
         # The attempt cannot run if this process could not be isolated as the job demands.
         if self._isolation.problem and self.group.result.outcome is None:
             outcome = Outcome.LOST if self._isolation.is_transient else Outcome.FAILED
-            self.shell.group = self.group.close(
+            self.core.group = self.group.close(
                 self.clock.now(), outcome, Reason.CANNOT_START, self._isolation.problem
             )
-        await self.agents.lead(self.shell.term, answers)
+        await self.agents.lead(self.core.term, answers)
 
     # orders
 
@@ -279,7 +280,7 @@ class Coordinator:
         try:
             match action:
                 case ChangeActiveNodes():
-                    recipients = self.shell.recipients(action)
+                    recipients = self.core.list_recipients(action)
                     await self._send_with_state(dict.fromkeys(recipients, self._adoption()))
                 case ReleaseNode(place):
                     await self.agents.release(place)
@@ -292,11 +293,11 @@ class Coordinator:
                 case StoreOutputs():
                     await self._store_outputs(action)
                 case AgentOrder() if isinstance(action, FollowsState):
-                    recipients = self.shell.recipients(action)
+                    recipients = self.core.list_recipients(action)
                     await self._send_with_state(dict.fromkeys(recipients, action))
                 case AgentOrder():
                     order: AgentOrder[Any] = action
-                    await self.agents.call(order)
+                    await self.agents.broadcast(order)
         except Exception as error:
             _log.warning("%s failed and is repeated if necessary: %s", action, error)
         self._pace.wake()
@@ -312,10 +313,10 @@ class Coordinator:
         The state either travels with the orders, or a keeper must accept it first. Returns the
         answers by node.
         """
-        state = self.shell.saved(self.clock.now())
-        if self.shell.carries_state(orders):
+        state = self.core.build_saved_state(self.clock.now())
+        if self.core.carries_state(orders):
             return await self.agents.call_each(orders, PickledArgument(state))
-        await asyncio.wait_for(self.agents.save(state, self.shell.keepers).wait(), SAVE_S)
+        await asyncio.wait_for(self.agents.save(state, self.core.keepers).wait(), SAVE_S)
         return await self.agents.call_each(orders, state.stamp)
 
     def _adoption(self) -> AdoptActiveNodes:
@@ -323,7 +324,7 @@ class Coordinator:
         spec = self.group.spec
         # ``self.spec`` still has the nodes with which the attempt began.
         newcomers = tuple(place for place in spec.nodes if place.index not in self.spec.positions)
-        stamp = (self.shell.term, self.shell.sequence)
+        stamp = (self.core.term, self.core.sequence)
         return AdoptActiveNodes(stamp, spec.active_indexes, newcomers, spec.owns_folder)
 
     async def _launch(self, action: LaunchGeneration) -> None:
@@ -376,12 +377,12 @@ class Coordinator:
         incarnations_with_hosts = self._incarnations_with_hosts
         nodes_with_hosts = {
             agent.index
-            for agent in self.agents.seen.values()
+            for agent in self.agents.observations.values()
             if agent.status and agent.status.incarnation in incarnations_with_hosts
         }
         # Send the secrets only after a revision. The agents may have newer ones than those that
         # this coordinator started with.
-        secrets = self.agents.secrets if self.shell.revision > self.spec.revision else None
+        secrets = self.agents.secrets if self.core.revision > self.spec.revision else None
         launches = {
             index: LaunchRanks(
                 order if index in nodes_with_hosts else replace(order, hosts=hosts), secrets
@@ -414,7 +415,7 @@ class Coordinator:
 
         The next decision sees the result, unless another generation has started meanwhile.
         """
-        results_by_node = await self.agents.call(ShareFiles(order.generation))
+        results_by_node = await self.agents.broadcast(ShareFiles(order.generation))
         failures = [result for result in results_by_node.values() if result.problem]
         if failures:
             result = failures[0]
@@ -427,17 +428,17 @@ class Coordinator:
 
     def _follow_server(self, fence: int | None) -> None:
         """Check the caller's fencing token, and decide soon if it is that of a new server."""
-        if self.shell.follow_server(fence):
+        if self.core.follow_server(fence):
             self._pace.wake()
 
     async def report(self, fence: int | None = None) -> GroupReport:
         """Return the state of the group. Raises StaleServer."""
         self._follow_server(fence)
-        return self.shell.report(self._observation(), self.clock.now(), stored=fence is not None)
+        return self.core.report(self._observation(), self.clock.now(), stored=fence is not None)
 
     async def news(self, seen: int) -> int:
         """Wait for changes since ``seen``. Return the value to pass next time."""
-        return await self._notifier.after(seen)
+        return await self._notifier.wait_for_change(seen)
 
     async def end(self, grace_s: float, save: bool, fence: int, will_resume: bool = False) -> None:
         """End the group.
@@ -446,7 +447,7 @@ class Coordinator:
         first.
         """
         self._follow_server(fence)
-        self.shell.end(grace_s, save, self.clock.now(), will_resume)
+        self.core.end(grace_s, save, self.clock.now(), will_resume)
         self._pace.wake()
 
     async def revise(
@@ -457,14 +458,14 @@ class Coordinator:
         Agents get the secrets with their next launch. Raises StaleServer.
         """
         self._follow_server(fence)
-        if self.shell.revise(revision, restart, self.clock.now()):
+        if self.core.revise(revision, restart, self.clock.now()):
             self.agents.secrets = secrets
             self._pace.wake()
 
     async def grant(self, grant: Grant, fence: int) -> None:
         """Accept new nodes, and learn which ones to leave. Raises StaleServer."""
         self._follow_server(fence)
-        self.shell.grant = grant
+        self.core.grant = grant
         self._pace.wake()
 
     async def drill(self, fault: str, rank: int) -> str:
@@ -473,7 +474,7 @@ class Coordinator:
         Raises ValueError if that is not possible now.
         """
         if fault == "corrupt_checkpoint":
-            return await self.checkpoints.corrupt_newest(self.group.stored.damaged)
+            return await self.checkpoints.corrupt_newest(self.group.stored.damaged_urls)
         try:
             index, (message, status) = await self._ask_agent_of(rank, InjectFault(fault, rank))
         except RayActorError:
@@ -483,7 +484,7 @@ class Coordinator:
                 ) from None
             # This drill kills the agent. On a busy node, that happens before its answer is sent.
             return f"the agent of rank {rank} has died"
-        self.agents.heard(index, status)
+        self.agents.record_status(index, status)
         return message
 
     async def profile(self, profile: Profile) -> None:
@@ -548,7 +549,7 @@ class Coordinator:
         self._follow_server(fence)
         self.agents.closed = True
         surviving_pids_by_node, holders_are_clean = await asyncio.gather(
-            self.agents.call(CloseAgent(keep_snapshots), everyone=True),
+            self.agents.broadcast(CloseAgent(keep_snapshots), everyone=True),
             self.agents.release_holders(),
         )
         await self.agents.leave()

@@ -78,7 +78,7 @@ class AgentPool:
         self.term = 0
         self._key = spec.key
         self.closed = False
-        self.seen: dict[int, AgentObservation] = {}  # by node
+        self.observations: dict[int, AgentObservation] = {}  # by node
         self._spec = PickledArgument(spec)
         self.secrets = secrets
         self._clock = clock
@@ -106,7 +106,7 @@ class AgentPool:
         for place in places:
             if place.index not in self._places:
                 self._places[place.index] = place
-                self.seen[place.index] = AgentObservation(
+                self.observations[place.index] = AgentObservation(
                     place.index, status=None, missing_since=self._clock.now()
                 )
 
@@ -121,14 +121,16 @@ class AgentPool:
         answers: dict[int, FollowResponse] = {}
         started = time.monotonic()
         self._add_nodes(await asyncio.to_thread(list_reserved_nodes, self._key))
-        missing = list(self.seen)
+        missing = list(self.observations)
         limit_s = FIND_S
         while missing and not self.closed and time.monotonic() - started < limit_s:
             responses = await asyncio.gather(*(self._find_agent(i) for i in missing))
             for index, answer in zip(missing, responses, strict=True):
                 if answer is not None:
                     answers[index] = answer
-            missing = [i for i in missing if i not in answers and not self.seen[i].node_lost]
+            missing = [
+                i for i in missing if i not in answers and not self.observations[i].node_lost
+            ]
             limit_s = takeover_timeout_s(answers.values(), missing, ending())
             if missing:
                 # Agents that hear from no coordinator end themselves, so keep calling those that
@@ -138,7 +140,7 @@ class AgentPool:
                 await asyncio.sleep(0.4 * self._heartbeat_s)
         # If nodes are missing and no other has the saved state, a copy holder may have it.
         has_state = any(answer.state for answer in answers.values())
-        if len(answers) < len(self.seen) and not has_state:
+        if len(answers) < len(self.observations) and not has_state:
             answers |= await self._find_holders()
         return answers
 
@@ -148,7 +150,7 @@ class AgentPool:
         It has no reservation. So only the saved state that it keeps says which node it is.
         """
         try:
-            agents = await asyncio.to_thread(find_holders, self._key, set(self.seen))
+            agents = await asyncio.to_thread(find_holders, self._key, set(self.observations))
         except Exception as error:
             _log.warning("the copy holders cannot be listed: %s", error)
             return {}
@@ -185,7 +187,7 @@ class AgentPool:
         """Make the agents follow ``term`` from now on."""
         self.term = term
         for index, answer in answers.items():
-            self.heard(index, answer.status)
+            self.record_status(index, answer.status)
         await asyncio.gather(
             *(asyncio.wait_for(self._agents[i].follow.remote(term), FOLLOW_S) for i in answers),
             return_exceptions=True,
@@ -217,7 +219,7 @@ class AgentPool:
 
         Replace the agent if its process dies.
         """
-        while not (self.closed or self.seen[index].node_lost):
+        while not (self.closed or self.observations[index].node_lost):
             agent = self._agents.get(index)
             if agent is None:
                 self._mark_missing(index, died=True)
@@ -230,7 +232,9 @@ class AgentPool:
                 await self._check_node_in_ray(index)
             except (ActorDiedError, OutOfMemoryError) as error:
                 if isinstance(error, OutOfMemoryError):
-                    self.seen[index] = replace(self.seen[index], killed_for_memory=True)
+                    self.observations[index] = replace(
+                        self.observations[index], killed_for_memory=True
+                    )
                 # Ask Ray first, so that a lost node is not reported as a lost agent.
                 await self._check_node_in_ray(index)
                 self._mark_missing(index, died=True)
@@ -254,13 +258,13 @@ class AgentPool:
 
         Raises TimeoutError if the answer is late, and Ray's errors.
         """
-        last_status = self.seen[index].status
+        last_status = self.observations[index].status
         wait_s = self._heartbeat_s
         last_version = last_status.version if last_status else 0
         status = await asyncio.wait_for(
             agent.poll.remote(self.term, last_version, wait_s), wait_s + POLL_S
         )
-        self.heard(index, status)
+        self.record_status(index, status)
         # In a large job, pause after a change. The node's other ranks will soon change too, and
         # one answer can then cover all.
         is_large_job = wait_s > SHORTEST_S
@@ -272,7 +276,7 @@ class AgentPool:
         if self.closed:  # the agent has ended on request
             return
         # Users get an event only for a restarted agent that runs ranks.
-        is_restart = self.seen[index].status is not None and index not in self._holders
+        is_restart = self.observations[index].status is not None and index not in self._holders
         try:
             self._agents[index] = await asyncio.to_thread(self._get_or_create_agent, index)
             answer = await asyncio.wait_for(self._agents[index].follow.remote(self.term), FOLLOW_S)
@@ -280,7 +284,7 @@ class AgentPool:
                 label = self._places[index].label
                 text = f"node {label} has a new agent; its launcher is warming up"
                 self._record_event(AgentEvent(EventReason.COMPONENT_RESTARTED, text))
-            self.heard(index, answer.status)
+            self.record_status(index, answer.status)
         except NodeGone:
             await self._mark_node_lost(index)
         except Exception as error:
@@ -300,12 +304,12 @@ class AgentPool:
             await self._mark_node_lost(index)
         except Exception as error:
             _log.warning("Ray does not report on node %s: %s", index, error)
-        if self.seen[index].missing_since is not None:
-            self.seen[index] = replace(self.seen[index], alive=alive)
+        if self.observations[index].missing_since is not None:
+            self.observations[index] = replace(self.observations[index], alive=alive)
 
     async def _mark_node_lost(self, index: int) -> None:
         """Record that a node has left the cluster, and by when its ranks have certainly ended."""
-        if self.seen[index].node_lost:
+        if self.observations[index].node_lost:
             return
         ranks_ended = False
         if is_only_machine():  # the node ran on this machine, so we can end its ranks ourselves
@@ -313,14 +317,16 @@ class AgentPool:
             survivors = await asyncio.to_thread(clean_up_group, node_key, keep_snapshots=True)
             ranks_ended = not survivors
         ended_by = self._clock.now() + (0.0 if ranks_ended else RANKS_END_S)
-        self.seen[index] = replace(self.seen[index], node_lost=True, ranks_ended_by=ended_by)
+        self.observations[index] = replace(
+            self.observations[index], node_lost=True, ranks_ended_by=ended_by
+        )
         self._on_change(True)
 
-    def heard(self, index: int, status: AgentStatus) -> None:
+    def record_status(self, index: int, status: AgentStatus) -> None:
         """Record an agent's status, unless it is outdated."""
-        if self.seen[index].node_lost:  # a late answer
+        if self.observations[index].node_lost:  # a late answer
             return
-        previous = self.seen[index].status
+        previous = self.observations[index].status
         if previous is not None and previous.incarnation != status.incarnation:
             previous = None  # it came from an earlier agent
         if previous is not None and previous.version > status.version:
@@ -328,10 +334,10 @@ class AgentPool:
         self._report_new_events(status, previous)
         now = self._clock.now()
         offset = self._offsets.setdefault(index, ClockOffset())
-        offset.heard(status, now)
+        offset.add_sample(status, now)
         has_changed = previous is None or previous.version != status.version
-        was_missing = self.seen[index].missing_since is not None
-        self.seen[index] = AgentObservation(
+        was_missing = self.observations[index].missing_since is not None
+        self.observations[index] = AgentObservation(
             index, shift_to_local_clock(status, offset.seconds), heard_at=now
         )
         self._on_change(has_changed or was_missing)
@@ -357,17 +363,19 @@ class AgentPool:
 
     def _mark_missing(self, index: int, died: bool) -> None:
         """Record that an agent does not respond. ``died``: its process is known to have ended."""
-        agent = self.seen[index]
-        self.seen[index] = replace(
+        agent = self.observations[index]
+        self.observations[index] = replace(
             agent, missing_since=agent.missing_since or self._clock.now(), died=died or agent.died
         )
         self._on_change(True)
 
-    def excuse(self, lapse_s: float) -> None:
+    def discount_stall(self, lapse_s: float) -> None:
         """Shorten each agent's silence by ``lapse_s``, the time in which this process stalled."""
-        for index, agent in self.seen.items():
+        for index, agent in self.observations.items():
             if agent.missing_since is not None:
-                self.seen[index] = replace(agent, missing_since=agent.missing_since + lapse_s)
+                self.observations[index] = replace(
+                    agent, missing_since=agent.missing_since + lapse_s
+                )
 
     # orders
 
@@ -391,10 +399,10 @@ class AgentPool:
         )
         # The agent may have been replaced while we waited.
         if isinstance(answer, AgentStatus) and self._agents[index] is agent:
-            self.heard(index, answer)
+            self.record_status(index, answer)
         return answer
 
-    async def call(
+    async def broadcast(
         self, order: AgentOrder[ResponseT], everyone: bool = False, without: Collection[int] = ()
     ) -> Mapping[int, ResponseT]:
         """Send one order to the active nodes except ``without``, and return the answers by node.
@@ -429,7 +437,7 @@ class AgentPool:
             by_node[index] = answer
         return by_node
 
-    def each(self) -> list[Callable[[AgentOrder[Any]], Awaitable[Any]]]:
+    def list_senders(self) -> list[Callable[[AgentOrder[Any]], Awaitable[Any]]]:
         """Return for each active node, in their order, a function that sends it an order."""
         return [partial(self.call_one, index) for index in self._spec.value.active_indexes]
 

@@ -16,7 +16,7 @@ class ChangeNotifier:
         self._summary: tuple[object, ...] = ()
         self._changed = asyncio.Event()
 
-    def look(self, group: Group) -> None:
+    def notify_if_changed(self, group: Group) -> None:
         """Wake the waiting calls if the group has an important change."""
         recovered = [
             incident for incident in group.history.incidents if incident.recovered_at is not None
@@ -35,7 +35,7 @@ class ChangeNotifier:
             self._changed.set()
             self._changed = asyncio.Event()
 
-    async def after(self, last_count: int) -> int:
+    async def wait_for_change(self, last_count: int) -> int:
         """Wait until more than ``last_count`` changes have happened, and return their number."""
         while self.count <= last_count:
             await self._changed.wait()

@@ -84,12 +84,12 @@ class CheckpointCommitter:
     """
 
     spec: GroupSpec
-    call: OrderBroadcaster
+    broadcast: OrderBroadcaster
     progress: Callable[[], SaveProgress | None]
     report: Callable[[TaskResult], None]
     now: Callable[[], float]
-    calls: BoundedExecutor = field(default_factory=BoundedExecutor)  # to storage
-    leading: int | None = None  # the generation that may commit
+    storage_calls: BoundedExecutor = field(default_factory=BoundedExecutor)  # to storage
+    committing_generation: int | None = None  # the generation that may commit
     _cleanup_task: asyncio.Task[None] | None = None  # after the newest abandoned write
 
     async def save(self, task: SaveCheckpoint) -> None:
@@ -97,7 +97,7 @@ class CheckpointCommitter:
 
         If storage still commits it after a timeout, a late success follows the failure.
         """
-        commit = _PendingCommit(lambda: self.leading == task.generation)
+        commit = _PendingCommit(lambda: self.committing_generation == task.generation)
         try:
             self.report(CheckpointSaved(await self._write_and_commit(task, commit)))
         except Exception as error:
@@ -118,12 +118,12 @@ class CheckpointCommitter:
         if self._cleanup_task is not None:  # it may remove the folder that this save writes
             await asyncio.wait_for(asyncio.shield(self._cleanup_task), STALL_S)
         # Earlier calls to storage may still run after their timeout.
-        await asyncio.wait_for(self.calls.settled(), STALL_S)
+        await asyncio.wait_for(self.storage_calls.wait_for_hanging_calls(), STALL_S)
         await self.require_mounted()
         owner = FolderOwner(spec.job_id, spec.attempt, task.generation)
-        await self.calls.make(claim_ownership, spec.storage_url, owner, limit_s=STALL_S)
+        await self.storage_calls.make(claim_ownership, spec.storage_url, owner, limit_s=STALL_S)
         # The previous coordinator may have committed it without reporting it.
-        record = await self.calls.make(
+        record = await self.storage_calls.make(
             find_committed_checkpoint,
             spec.storage_url,
             spec.job_id,
@@ -137,7 +137,7 @@ class CheckpointCommitter:
             return record
         shares = await self._write_shares(task)
         await self.require_mounted()
-        return await self.calls.make(
+        return await self.storage_calls.make(
             commit.run,
             spec.storage_url,
             spec.job_id,
@@ -154,7 +154,7 @@ class CheckpointCommitter:
 
     async def require_mounted(self) -> None:
         """Check that the job's folder is there. Raises NotMounted, OSError."""
-        await self.calls.make(
+        await self.storage_calls.make(
             require_mounted, self.spec.storage_url, self.spec.owns_folder, limit_s=STALL_S
         )
 
@@ -183,12 +183,12 @@ class CheckpointCommitter:
 
         If its commit has succeeded after all, report that instead.
         """
-        await self.calls.settled()
+        await self.storage_calls.wait_for_hanging_calls()
         if commit.record is not None:
             self.report(CheckpointSaved(commit.record, late=True))
             return
         with contextlib.suppress(Exception):
-            await self.calls.make(
+            await self.storage_calls.make(
                 discard_failed_write,
                 self.spec.storage_url,
                 task.step,
@@ -204,13 +204,13 @@ class CheckpointCommitter:
         After STALL_S without progress, abandon them and raise TimeoutError or _AgentSilentError.
         """
         order = WriteShare(task.step, task.generation, task.repairs, task.is_base)
-        writes = asyncio.ensure_future(self.call(order, without=task.absent))
+        writes = asyncio.ensure_future(self.broadcast(order, without=task.absent))
         last_progress = None
         progressed_at = time.monotonic()
         while not writes.done():
             await asyncio.wait({writes}, timeout=PROGRESS_CHECK_S)
             progress = self.progress()
-            if self.leading != task.generation:
+            if self.committing_generation != task.generation:
                 await self._abandon(task, writes)
                 raise WriteAbandonedError(f"generation {task.generation} ended before the commit")
             if progress != last_progress:
@@ -235,7 +235,7 @@ class CheckpointCommitter:
         writes.cancel()
         with contextlib.suppress(Exception):
             await asyncio.wait_for(
-                self.call(AbandonShare(task.step), without=task.absent), ABANDON_S
+                self.broadcast(AbandonShare(task.step), without=task.absent), ABANDON_S
             )
             return True
         return False

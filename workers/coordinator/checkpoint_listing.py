@@ -50,14 +50,14 @@ STAGES_THAT_USE_LISTING = frozenset({CoordinatorState.LOCATING, CoordinatorState
 class CatalogReader:
     """Reads the job's folder for the coordinator, and writes marks and the outcome there.
 
-    ``found``: None until storage was read in this recovery.
+    ``entries``: None until storage was read in this recovery.
     ``refused``: why this attempt may not use the folder.
     ``run_ended``: the outcome of an earlier attempt.
     """
 
     spec: GroupSpec
     group: Callable[[], Group]
-    found: tuple[CatalogEntry, ...] | None = None
+    entries: tuple[CatalogEntry, ...] | None = None
     problem: str | None = None
     past_generation: int = -1
     after_rollbacks: tuple[int, int] = (0, 0)
@@ -80,7 +80,7 @@ class CatalogReader:
             return None
         return read.result()
 
-    def keep_up(self) -> None:
+    def follow_decision(self) -> None:
         """Do the background work in storage that the group's new state calls for.
 
         Call this after each decision. Once a recovery is over, it drops the listing and removes the
@@ -90,7 +90,7 @@ class CatalogReader:
         group = self.group()
         generation = group.generation.number
         if group.stage not in STAGES_THAT_USE_LISTING:
-            self.found = None
+            self.entries = None
             self.problem = None
         has_recovered = group.stage in (CoordinatorState.TRAINING, CoordinatorState.CLOSING)
         if has_recovered and generation != self._bases_removed_before:
@@ -161,13 +161,13 @@ class CatalogReader:
                 refused = explain_refusal(self.spec.storage_url, error)
         group = self.group()
         if group.stage is CoordinatorState.LOCATING and group.since == asked_at:
-            self.found = entries
+            self.entries = entries
             self.refused = refused
             self.problem = problem
             self.run_ended = run_ended
             self.past_generation = max(self.past_generation, past_generation)
 
-    async def leave_outcome(self) -> None:
+    async def store_outcome(self) -> None:
         """Store the outcome, in case the cluster is lost before the server learns it.
 
         Only logs errors.
@@ -217,7 +217,7 @@ def read_catalog(
     if has_complete or not has_ever_committed(spec.storage_url):
         remove_uncommitted(spec.storage_url, spec.attempt, newest_generation)
         # Next to complete checkpoints, uncommitted ones are reported as skipped.
-        refs = [ref for ref in refs if ref.manifest or has_complete]
+        refs = [ref for ref in refs if ref.has_manifest or has_complete]
     require_mounted(spec.storage_url, is_claimed=True)  # it may have gone during the listing
     abandons = (protection or ProtectionState()).abandons
     abandoned = (ref.abandoned or abandons(ref.step, ref.attempt, ref.generation) for ref in refs)
@@ -242,7 +242,7 @@ def _to_catalog_entry(ref: CheckpointRef) -> CatalogEntry:
         ref.step,
         ref.problem,
         ref.finite,
-        ref.manifest,
+        ref.has_manifest,
         abandoned=ref.abandoned,
         attempt=ref.attempt,
         generation=ref.generation,

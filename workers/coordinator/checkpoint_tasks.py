@@ -82,14 +82,14 @@ class CheckpointTasks:
         self._list_node_verifiers = each
         self._changed = changed
         self.committer = CheckpointCommitter(spec, call, progress, self._report, now)
-        self._calls = self.committer.calls
+        self._calls = self.committer.storage_calls
         self._results: list[TaskResult] = []
         self._drilled_urls: set[str] = set()
         self.running: dict[CheckpointTask, asyncio.Task[None]] = {}
 
     @property
     def storage_hangs(self) -> bool:
-        return self._calls.hang
+        return self._calls.has_hanging_calls
 
     def results(self) -> tuple[TaskResult, ...]:
         """Return the results since the last call."""

@@ -25,22 +25,26 @@ class ClockOffset:
     sample is the best.
     """
 
-    smallest: float | None = None
+    smallest_s: float | None = None
 
-    def heard(self, status: AgentStatus, now: float) -> None:
+    def add_sample(self, status: AgentStatus, now: float) -> None:
         """Take a sample from a status that has arrived at ``now``."""
         if status.at is None:
             return
         offset_s = now - status.at
-        if self.smallest is None or offset_s < self.smallest or offset_s - self.smallest > JUMP_S:
-            self.smallest = offset_s
+        if (
+            self.smallest_s is None
+            or offset_s < self.smallest_s
+            or offset_s - self.smallest_s > JUMP_S
+        ):
+            self.smallest_s = offset_s
 
     @property
     def seconds(self) -> float:
         """The offset to apply: 0 if it is unknown or negligible."""
-        if self.smallest is None or abs(self.smallest) < ALIKE_S:
+        if self.smallest_s is None or abs(self.smallest_s) < ALIKE_S:
             return 0.0
-        return self.smallest
+        return self.smallest_s
 
 
 def shift_to_local_clock(status: AgentStatus, offset: float) -> AgentStatus:

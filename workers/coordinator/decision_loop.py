@@ -25,7 +25,7 @@ from workers.contract.messages import (
 )
 from workers.policy.accounting import build_timesheet
 from workers.policy.checkpoints.schedule import sum_save_progress
-from workers.policy.diagnosis.counted_steps import job_step, resumed_step
+from workers.policy.diagnosis.counted_steps import find_resumed_step, job_step
 from workers.policy.membership.active_nodes import build_node_report
 from workers.policy.model.actions import (
     AllowRestore,
@@ -227,11 +227,11 @@ class CoordinatorCore:
             keepers[keeper] = responding.get(keeper)
         return keepers
 
-    def saved(self, now: float) -> SavedGroup:
+    def build_saved_state(self, now: float) -> SavedGroup:
         """Return the current state in the form that the keepers store."""
         return SavedGroup(self.term, self.sequence, _strip_for_saving(self.group), now)
 
-    def recipients(self, action: CoordinatorAction) -> tuple[int, ...]:
+    def list_recipients(self, action: CoordinatorAction) -> tuple[int, ...]:
         """Return the nodes whose agents carry out an action."""
         spec = self.group.spec
         if isinstance(action, RestartRank):
@@ -292,7 +292,7 @@ class CoordinatorCore:
         """Record a request to end the group, or merge it with an earlier one."""
         earlier = self.end_request or self.group.end
         if earlier:
-            self.end_request = earlier.asked_again(grace_s, save, will_resume)
+            self.end_request = earlier.merge(grace_s, save, will_resume)
         else:
             self.end_request = EndRequest(now, grace_s, save, will_resume)
 
@@ -405,4 +405,4 @@ def _find_resumed_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
     restore = group.restore
     if restore is not None and (group.progress.reports_steps or restore.source != Source.NONE):
         return restore.step
-    return resumed_step(group, ranks)
+    return find_resumed_step(group, ranks)

@@ -23,11 +23,11 @@ WRITE_S = 10.0
 class ShutdownWatch:
     """Reads the nodes' shutdown notices, and confirms the end of the group.
 
-    ``found``: by node id. Its methods only log errors, so call them again.
+    ``shutdowns``: by node id. Its methods only log errors, so call them again.
     """
 
     def __init__(self, clock: SteadyClock) -> None:
-        self.found: dict[str, NodeShutdown] = {}
+        self.shutdowns: dict[str, NodeShutdown] = {}
         self._clock = clock
         self._calls = BoundedExecutor(4)
         # Coordinators run on the head node.
@@ -36,7 +36,7 @@ class ShutdownWatch:
         )
 
     async def read(self, group: Group) -> None:
-        """Update ``found`` from the notices of the head and of the group's nodes."""
+        """Update ``shutdowns`` from the notices of the head and of the group's nodes."""
         if self._head_node_id is None:
             return
         node_ids = {self._head_node_id, *(place.node_id for place in group.members)}
@@ -51,8 +51,8 @@ class ShutdownWatch:
         shutdowns = {}
         for node_id, left_s in time_left.items():
             new = NodeShutdown(now, deadline=now + left_s, is_head=node_id == self._head_node_id)
-            shutdowns[node_id] = self.found.get(node_id, new)  # a known one keeps its times
-        self.found = shutdowns
+            shutdowns[node_id] = self.shutdowns.get(node_id, new)  # a known one keeps its times
+        self.shutdowns = shutdowns
 
     async def confirm_end(self, group: Group, report: GroupReport) -> bool:
         """Tell the nodes that shut down that the group has ended. Returns whether that worked.

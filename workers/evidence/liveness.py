@@ -93,30 +93,30 @@ def _read_written_bytes(path: str) -> int:
 class LivenessTracker:
     """Tracks when a rank last showed progress or activity. Times are monotonic seconds.
 
-    ``shown`` is the last step and phase that the rank reported, and ``printed`` the state of its
-    log. Their values do not matter, only when they change.
+    ``last_report`` is the last step and phase that the rank reported, and ``log_state`` the state
+    of its log. Their values do not matter, only when they change.
     """
 
-    shown: object = None
-    shown_at: float = field(default_factory=time.monotonic)
+    last_report: object = None
+    reported_at: float = field(default_factory=time.monotonic)
     thread: int = 0  # the one that trains, if the rank has named it
     batches: int = 0
     progress_at: float = field(default_factory=time.monotonic)  # of its last batch or output
     _output: OutputWatch = field(default_factory=OutputWatch)
-    printed: object = None
+    log_state: object = None
     busy_at: float = field(default_factory=time.monotonic)  # of its last output or use of the CPU
     _cpu_s: float = 0.0
     _cpu_sampled_at: float = field(default_factory=time.monotonic)
     _sampled_at: float = 0.0
     memory: MemoryWatch | None = None
 
-    def show(self, reported: object) -> None:
+    def note_report(self, reported: object) -> None:
         """Note the step and phase that the rank reports. Any change is progress."""
-        if reported != self.shown:
-            self.shown = reported
-            self.shown_at = time.monotonic()
+        if reported != self.last_report:
+            self.last_report = reported
+            self.reported_at = time.monotonic()
 
-    def count(self, batches: int, thread: int) -> None:
+    def note_batches(self, batches: int, thread: int) -> None:
         """Note how many batches the rank has taken, and which of its threads trains."""
         self.thread = thread
         if batches != self.batches:
@@ -144,8 +144,8 @@ class LivenessTracker:
 
     def _sample_activity(self, pid: int, printed: object, now: float) -> None:
         """Set ``busy_at`` to ``now`` if the log has grown, or the processes have used the CPU."""
-        if printed != self.printed:
-            self.printed = printed
+        if printed != self.log_state:
+            self.log_state = printed
             self.busy_at = now
         if now - self._cpu_sampled_at >= CPU_INTERVAL_S:
             cpu_s = cpu_seconds(pid)
@@ -164,12 +164,12 @@ class LivenessTracker:
     @property
     def silent_s(self) -> float:
         """Seconds since the rank last reported a new step or phase."""
-        return time.monotonic() - self.shown_at
+        return time.monotonic() - self.reported_at
 
     @property
     def idle_s(self) -> float:
         """Like ``silent_s``, but batches and output of the training thread count too."""
-        return time.monotonic() - max(self.shown_at, self.progress_at)
+        return time.monotonic() - max(self.reported_at, self.progress_at)
 
     @property
     def quiet_s(self) -> float:

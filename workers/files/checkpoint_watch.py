@@ -39,8 +39,8 @@ class CheckpointWatch:
     """Follows the saves that a script makes in one generation, and backs them up if necessary.
 
     ``sees_all``: this node sees what the other nodes write.
-    ``doubtful``: the fingerprint of the checkpoint that the script resumed from, while that may
-    still turn out to be torn.
+    ``doubtful_fingerprint``: the fingerprint of the checkpoint that the script resumed from, while
+    that may still turn out to be torn.
     """
 
     def __init__(
@@ -54,9 +54,9 @@ class CheckpointWatch:
         self.checkpoints = checkpoints
         self._keep_gb = keep_gb
         self._sees_all_files = sees_all
-        self.doubtful: str | None = None
+        self.doubtful_fingerprint: str | None = None
         if choice.checkpoint and choice.is_doubtful:
-            self.doubtful = choice.checkpoint.fingerprint
+            self.doubtful_fingerprint = choice.checkpoint.fingerprint
         self._last_whole: dict[str, ScriptCheckpoint] = {}  # the last whole version under each name
         self._last_whole_at = 0.0
         self._gap: str | None = None  # why the newest checkpoint looks half-written
@@ -69,10 +69,10 @@ class CheckpointWatch:
 
     def note_progress(self) -> None:
         """Stop doubting the checkpoint: the script has made a step, so it was whole."""
-        self.doubtful = None
+        self.doubtful_fingerprint = None
         self.checkpoints.save(replace(self.checkpoints.record, suspect=None))
 
-    def look(self, now: float, writing: OpenInodeLister, tick: TickCallback) -> None:
+    def check_newest_save(self, now: float, writing: OpenInodeLister, tick: TickCallback) -> None:
         """Check the script's newest save. Raises the errors of disk and storage.
 
         ``writing`` returns the inodes that the ranks have open for writing.
@@ -83,7 +83,7 @@ class CheckpointWatch:
             if not newest_first:
                 return
             newest = newest_first[0]
-            if newest.fingerprint == self.doubtful:  # it must not replace the backup
+            if newest.fingerprint == self.doubtful_fingerprint:  # it must not replace the backup
                 return
             is_only_backup_left = newest.stored_at != newest.name
             if is_only_backup_left:
@@ -91,7 +91,7 @@ class CheckpointWatch:
                 if self._has_gap_lasted("it is missing", now, FOLDER_SETTLES_S):
                     checkpoints.retire_backup(newest)
                 return
-            self.doubtful = None
+            self.doubtful_fingerprint = None
             is_new = newest != self._last_whole.get(newest.name)
             open_files = self._list_open_files(newest, writing) if is_new else set()
             if open_files is None:  # a rank has died
@@ -154,7 +154,7 @@ class CheckpointWatch:
                 f"KeepStep has no current copy of {self.checkpoints.when}, "
                 f"because it has been open or changing for {STALE_S:g} s"
             )
-            self.checkpoints.say(
+            self.checkpoints.report_event(
                 f"{text}. Keep other files out of it, or save under a new name each time",
                 EventReason.RECORD_INCOMPLETE,
             )
@@ -211,7 +211,7 @@ class CheckpointWatch:
                 f"KeepStep keeps no copy of {checkpoints.when}, because {obstacle}. "
                 "Make sure that a save never replaces your only checkpoint"
             )
-            checkpoints.say(text, EventReason.RECORD_INCOMPLETE)
+            checkpoints.report_event(text, EventReason.RECORD_INCOMPLETE)
             return
         checkpoints.back_up(checkpoints.files, newest, tick)
 

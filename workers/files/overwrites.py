@@ -83,9 +83,10 @@ class OverwriteGuard:
         self._is_routine = is_routine
         self._began_ns = time.time_ns()
         self.has_copies = False
-        self.places: set[str] = set()  # the places outside the job's folder that we cover fully
+        # The places outside the job's folder that we cover fully.
+        self.outside_places: set[str] = set()
 
-    def hold(
+    def hold_copies(
         self,
         places: Iterable[str],
         tick: TickCallback,
@@ -96,9 +97,9 @@ class OverwriteGuard:
         Once the copies exceed QUICK_BYTES, ``before_slow_copy`` is called before each further one.
         """
         self._take_over_earlier_copies(tick)
-        self.places = set(places)
+        self.outside_places = set(places)
         written: dict[str, os.stat_result] = {}
-        for top in (*SCRIPT_TOPS, *self.places):
+        for top in (*SCRIPT_TOPS, *self.outside_places):
             written.update(self._list_written(top, tick))
         held = self._list_held()
         chosen = self._select_files_to_hold(written, held)
@@ -126,7 +127,7 @@ class OverwriteGuard:
     def describe_reach(self) -> str:
         """Return a sentence that tells the user which places are guarded."""
         places = "its working directory, KEEPSTEP_CHECKPOINT_DIR"
-        outside_places = format_file_names(self.places)
+        outside_places = format_file_names(self.outside_places)
         if outside_places:
             places += f", {outside_places}"
         remedy = "Save in one of these"
@@ -199,7 +200,7 @@ class OverwriteGuard:
         if has_searched_all:
             return
         if is_below(top, OUTSIDE):
-            self.places.discard(top)
+            self.outside_places.discard(top)
         else:
             text = (
                 f"{format_file_name(top)} has over {limit} files, "

@@ -88,7 +88,7 @@ class ScriptCheckpoints:
     def __init__(self, files: ScriptFiles, when: str, say: EventCallback) -> None:
         self.files = files
         self.when = when
-        self.say = say
+        self.report_event = say
         self._pattern_base = files.home / ("saved" if when.startswith(SAVED_PREFIX) else "work")
         self.record = _ResumeRecord(when)
         with contextlib.suppress(FileNotFoundError, ValueError, StateError):
@@ -272,7 +272,7 @@ class ScriptCheckpoints:
             if torn.stored_at == torn.name:  # otherwise it is our backup
                 is_suspect = torn.fingerprint == rejected
                 outcome = self._clear_away(torn, is_suspect, tick)
-                self.say(
+                self.report_event(
                     f"the script's checkpoint {torn.path} is not used, because {problem}{outcome}",
                     EventReason.STATE_UNUSABLE,
                 )
@@ -303,7 +303,9 @@ class ScriptCheckpoints:
         ):
             raise Changed(f"another process has just changed {backup.path}. {_ADVICE_OWN_FOLDER}")
         self._install(self.files, backup, backup.name, tick)
-        self.say(f"KeepStep put back its last whole copy of {backup.path}", EventReason.RESTORING)
+        self.report_event(
+            f"KeepStep put back its last whole copy of {backup.path}", EventReason.RESTORING
+        )
 
     def _clear_away(self, torn: ScriptCheckpoint, is_suspect: bool, tick: TickCallback) -> str:
         """Move a torn checkpoint aside if this job wrote it.
@@ -336,7 +338,7 @@ class ScriptCheckpoints:
                 return True
             if time.monotonic() >= deadline:
                 return False
-            self.say(
+            self.report_event(
                 f"the ranks wait up to {QUIET_S:g} s, in case another job is still writing "
                 f"{match.path}",
                 EventReason.RESTORING,
@@ -365,7 +367,7 @@ class ScriptCheckpoints:
                 f"KeepStep put {suspect.path} back, because the script made no progress from the "
                 "checkpoint before it either"
             )
-            self.say(
+            self.report_event(
                 f"{text}. If it fails on both, check restart.resume.args", EventReason.RESTORING
             )
         elif still_exists:
@@ -373,7 +375,7 @@ class ScriptCheckpoints:
                 f"{suspect.path} may be whole, but it stays at "
                 f"{format_file_name(suspect.stored_at)}, because the script has saved since"
             )
-            self.say(text, EventReason.FILES_KEPT)
+            self.report_event(text, EventReason.FILES_KEPT)
         self.save(replace(self.record, suspect=None))
 
     def inherit(self, parent: ScriptCheckpoints, tick: TickCallback) -> ScriptCheckpoint | None:
@@ -391,7 +393,7 @@ class ScriptCheckpoints:
         if is_below(name, OUTSIDE) and chosen.stored_at == name:  # both jobs use this very file
             return None
         for torn, problem in choice.torn:
-            self.say(
+            self.report_event(
                 f"the earlier job's checkpoint {torn.path} is not used, because {problem}",
                 EventReason.STATE_UNUSABLE,
             )
@@ -415,7 +417,7 @@ class ScriptCheckpoints:
             self._copy_files(source, checkpoint, temporary, tick)
             if self.files.stat(name):
                 where = format_file_name(self._set_aside(name, "replaced"))
-                self.say(
+                self.report_event(
                     f"KeepStep moved {checkpoint.path} to {where}, "
                     "to make room for a newer or whole one",
                     EventReason.FILES_KEPT,
@@ -477,7 +479,7 @@ class ScriptCheckpoints:
             f"the script deleted its checkpoint {backup.path}, so a restart will not use it. "
             f"`keepstep download` has a copy in {DELETED}"
         )
-        self.say(text, EventReason.FILES_KEPT)
+        self.report_event(text, EventReason.FILES_KEPT)
 
     def replace_backup(self, backup: ScriptCheckpoint | None) -> None:
         """Record ``backup`` as the only one, and remove all others. None removes all."""

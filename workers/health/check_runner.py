@@ -102,7 +102,7 @@ class CheckRunner:
         rendezvous = Rendezvous(LOOPBACK, block.port, gpus=size if has_several_gpus else 0)
         return (*results, self._all_reduce("all_reduce", rendezvous, range(size), size, LOOPBACK))
 
-    def network(self, rendezvous: Rendezvous, node: int, address: str) -> CheckResult:
+    def run_network_check(self, rendezvous: Rendezvous, node: int, address: str) -> CheckResult:
         """Be ``node`` 0 or 1 in an all-reduce of two nodes, with a rank for each GPU.
 
         ``address``: this node's.

@@ -30,11 +30,18 @@ def inventory() -> dict[str, Any]:
     import torch
 
     vendor = next(
-        (candidate for candidate in VENDORS if getattr(torch.version, candidate.build)), NVIDIA
+        (
+            candidate
+            for candidate in VENDORS
+            if getattr(torch.version, candidate.torch_version_attribute)
+        ),
+        NVIDIA,
     )
     versions = {
         "torch": str(torch.__version__),
-        vendor.build.upper(): getattr(torch.version, vendor.build),
+        vendor.torch_version_attribute.upper(): getattr(
+            torch.version, vendor.torch_version_attribute
+        ),
         "NCCL": None,
         "driver": None,
     }

@@ -27,7 +27,7 @@ def examine_machine(gpus: int | None) -> list[Finding]:
 def check_monitoring(gpus: int | None) -> str:
     """Read this machine as its monitor does. Only unseen faults of offered GPUs are a problem."""
     with closing(RealDevice(PROBE_S)) as device:
-        while not device.complete:
+        while not device.is_complete:
             device.poll(time.time())
             time.sleep(0.05)
     unavailable = list_unavailable_checks(device.latest, find_spec("torch") is not None)

@@ -163,7 +163,7 @@ class NodeMonitor:
         has_pending_fault = any(
             tracking.has_pending_fault(state, rules) for state in (memory.real, memory.recorded)
         )
-        settled = polled and not has_pending_fault and all(device.complete for device in devices)
+        settled = polled and not has_pending_fault and all(device.is_complete for device in devices)
         # The recorded device comes last, so its signals replace the real ones.
         reading = {
             name: subjects
@@ -203,7 +203,7 @@ class NodeMonitor:
 
     def all_reduce(self, rendezvous: Rendezvous, node: int, address: str) -> CheckResult:
         """Be ``node`` 0 or 1 in an all-reduce of two nodes. ``address``: this node's."""
-        return self._runner(rendezvous.gpus > 0).network(rendezvous, node, address)
+        return self._runner(rendezvous.gpus > 0).run_network_check(rendezvous, node, address)
 
     def _runner(self, use_gpus: bool, reserved: bool = False) -> CheckRunner:
         return CheckRunner(
@@ -333,7 +333,7 @@ class WarmLauncherManager:
             for name in self._wanted
             if name not in self._retry_at and find_spec(str(FRAMEWORKS[name].module))
         ]
-        candidates = [name for name in candidates if self._launchers[name].unusable is None]
+        candidates = [name for name in candidates if self._launchers[name].why_unusable is None]
         has_jobs = any(any(root.glob("job-*")) for root in (SHM, *list_user_folders(SHM)))
         name = choose_framework_to_warm(
             candidates, is_ready_by_name, has_jobs, cpu_percent, memory_percent

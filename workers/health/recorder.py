@@ -33,7 +33,7 @@ def record_device(config: HealthConfig, seconds: float) -> Iterator[dict[str, An
             changes = make_merge_patch(previous_values, values)
             if changes:
                 yield {"at": round(elapsed_s, 1), **changes}
-            if elapsed_s >= seconds and device.complete:
+            if elapsed_s >= seconds and device.is_complete:
                 return
             time.sleep(min(config.poll_seconds, max(0.1, seconds - elapsed_s)))
             previous_values = values

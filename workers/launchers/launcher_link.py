@@ -78,7 +78,7 @@ class LauncherLink:
         self._unsent = deque[tuple[bytes, tuple[int, ...]]]()  # orders with their file descriptors
         self._closed = asyncio.Event()
         self.process: subprocess.Popen[bytes] | ForkedLauncher | None = None
-        self.not_warm: str | None = None  # why the warm launcher could not be used
+        self.why_not_warm: str | None = None  # why the warm launcher could not be used
         self._starting: asyncio.Task[None] | None = None
 
     @property
@@ -111,7 +111,7 @@ class LauncherLink:
             str(files.launcher_output()),
         )
         self.process = None
-        self.not_warm = None
+        self.why_not_warm = None
         if warm is None or warm.runtime != runtime:
             with theirs:
                 self.process = _start_cold(runtime, theirs, request)
@@ -128,9 +128,9 @@ class LauncherLink:
         """Fork the launcher from ``warm``. If that fails, start it in a new interpreter."""
         try:
             self.process = await warm.fork(theirs, request, project)
-            self.not_warm = self.process.not_warm
+            self.why_not_warm = self.process.why_not_warm
         except WarmStartError as reason:
-            self.not_warm = str(reason)
+            self.why_not_warm = str(reason)
             # An error here looks like an exit. The next start is cold, and raises that error.
             with contextlib.suppress(OSError):
                 self.process = _start_cold(warm.runtime, theirs, request)

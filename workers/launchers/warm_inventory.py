@@ -18,7 +18,7 @@ from pathlib import Path
 import psutil
 
 from keepstep.frameworks.registry import BASES
-from keepstep.launcher.preload.libraries import KNOWN
+from keepstep.launcher.preload.libraries import PRELOADABLE_BY_FRAMEWORK
 from keepstep.launcher.warm.rules import WarmLauncherState, choose_launchers_to_end
 from keepstep.launcher.warm.warm_launcher import (
     LIBRARIES,
@@ -38,7 +38,7 @@ KEEP_FOLDER_S = 600.0  # after its last use, so that an operator can read the lo
 MOST_FOLDERS = 500  # of one user, in one pass
 _FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
 _READ_FLAGS = os.O_RDONLY | os.O_NONBLOCK | os.O_NOFOLLOW
-_KNOWN_LIBRARIES = frozenset[str]().union(*KNOWN.values())
+_KNOWN_LIBRARIES = frozenset[str]().union(*PRELOADABLE_BY_FRAMEWORK.values())
 
 
 def find_process(home: Path, uid: int) -> psutil.Process | None:

@@ -111,7 +111,7 @@ class ForkedLauncher:
         self.pid = process.pid
         self._process = process
         self._reaper = reaper
-        self.not_warm: str | None = None  # why the framework had to be imported for this job
+        self.why_not_warm: str | None = None  # why the framework had to be imported for this job
         self._exit_code: int | None = None
 
     def kill(self) -> None:
@@ -174,7 +174,7 @@ class WarmLauncher:
         return (self.home / SOCKET).exists()
 
     @property
-    def unusable(self) -> str | None:
+    def why_unusable(self) -> str | None:
         """Why no job can use it, as its last start found out."""
         with contextlib.suppress(FileNotFoundError):
             return (
@@ -268,7 +268,7 @@ class WarmLauncher:
         if mismatch is None:
             await self._ensure_started()
             try:
-                sibling_home = "" if for_this_job.unusable else str(for_this_job.home)
+                sibling_home = "" if for_this_job.why_unusable else str(for_this_job.home)
                 with_home = replace(request, home=sibling_home)
                 return await self._fork_when_ready(link, with_home, IMPORT_S)
             except _StillImportingError:  # ``for_this_job`` now imports the job's libraries
@@ -284,7 +284,7 @@ class WarmLauncher:
                 raise WarmStartError(mismatch) from None
             # Use the base launcher. Its fork imports the libraries, and reports their problems.
             return await self._fork_when_ready(link, request, IMPORT_S)
-        launcher.not_warm = mismatch
+        launcher.why_not_warm = mismatch
         return launcher
 
     async def _fork_after_imports(
@@ -302,7 +302,7 @@ class WarmLauncher:
         return await self._fork_when_ready(link, request)
 
     async def _ensure_started(self, job: StartLauncher | None = None) -> None:
-        if self.process() is None and self.unusable is None:
+        if self.process() is None and self.why_unusable is None:
             await run_in_thread(self.start, job)
             await run_in_thread(trim_launchers, self._folder)
 
@@ -347,7 +347,7 @@ class WarmLauncher:
                 )
             await asyncio.sleep(IMPORT_POLL_S)
         raise WarmStartError(
-            self.unusable or f"the warm launcher exited; see {self.home / LOG} on the node"
+            self.why_unusable or f"the warm launcher exited; see {self.home / LOG} on the node"
         )
 
     async def _request_fork(self, link: socket.socket, request: StartLauncher) -> ForkedLauncher:

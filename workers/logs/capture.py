@@ -54,16 +54,16 @@ class _RankStream:
     fd: int
     path: Path
     parts: LogParts | RemoteLogParts
-    masked: StreamMasker
+    masker: StreamMasker
     last_words: FatalLineBuffer | None
     lock: threading.Lock = field(default_factory=threading.Lock)
     tail: bytearray = field(default_factory=bytearray)  # the last output, for reports
     # Each entry has some output, the bytes skipped before it, and its time in Unix nanoseconds.
     queue: deque[tuple[bytes, int, int]] = field(default_factory=deque)
-    held: int = 0  # bytes queued or being written
-    skipped: int = 0  # bytes skipped since the newest entry of the queue
-    read: int = 0  # bytes in total
-    open: bool = True
+    queued_bytes: int = 0  # bytes queued or being written
+    skipped_bytes: int = 0  # bytes skipped since the newest entry of the queue
+    read_bytes: int = 0  # bytes in total
+    is_open: bool = True
     problem_reported: bool = False
 
 
@@ -118,13 +118,13 @@ class LogPump:
         if stream is None:
             return ""
         self._read_pipe(stream, limit=4 * PIPE_BYTES, queue_capacity=QUEUE_BYTES + PIPE_BYTES)
-        text = (bytes(stream.tail) + stream.masked.rest).decode("utf-8", "replace")
+        text = (bytes(stream.tail) + stream.masker.rest).decode("utf-8", "replace")
         return "\n".join(render_lines(text.removesuffix("\n"))[-TAIL_LINES:])
 
     def progress(self, rank: int) -> object:
         """Return a value that changes whenever the rank prints."""
         stream = self._streams.get(rank)
-        return None if stream is None else stream.read
+        return None if stream is None else stream.read_bytes
 
     def close(self, rank: int) -> None:
         """Read the rest and end the log, even if a stray process still has the pipe open."""
@@ -134,7 +134,7 @@ class LogPump:
         self._read_pipe(stream, limit=16 * PIPE_BYTES, queue_capacity=QUEUE_BYTES + 16 * PIPE_BYTES)
         with stream.lock:
             self._end_stream(stream)
-        self.closed_bytes += stream.read
+        self.closed_bytes += stream.read_bytes
         self._notify_writer(stream)
 
     def settle(self, seconds: float) -> bool:
@@ -145,7 +145,7 @@ class LogPump:
         deadline = time.monotonic() + seconds
         # An ended stream stays in that set until the writing thread has closed its file.
         while any(
-            stream.held or stream.queue or not stream.open
+            stream.queued_bytes or stream.queue or not stream.is_open
             for stream in list(self._unstored_streams)
         ):
             if time.monotonic() > deadline:
@@ -173,8 +173,8 @@ class LogPump:
         """
         with stream.lock:
             moved_bytes = 0
-            while stream.open and moved_bytes < limit:
-                is_queue_full = stream.held >= queue_capacity
+            while stream.is_open and moved_bytes < limit:
+                is_queue_full = stream.queued_bytes >= queue_capacity
                 if is_queue_full and not self._is_storage_stalled():
                     return False
                 try:
@@ -185,8 +185,8 @@ class LogPump:
                     self._end_stream(stream)
                     break
                 moved_bytes += len(data)
-                stream.read += len(data)
-                self._record_output(stream, stream.masked.feed(data), is_queue_full)
+                stream.read_bytes += len(data)
+                self._record_output(stream, stream.masker.feed(data), is_queue_full)
         self._notify_writer(stream)
         return True
 
@@ -198,7 +198,7 @@ class LogPump:
         if len(stream.tail) > 2 * TAIL_BYTES:
             stream.tail = bytearray(without_overwritten(stream.tail)[-TAIL_BYTES:])
         if is_queue_full:
-            stream.skipped += len(data)
+            stream.skipped_bytes += len(data)
         elif data:
             self._enqueue(stream, data)
 
@@ -207,15 +207,15 @@ class LogPump:
         return since is not None and time.monotonic() - since > STALL_S
 
     def _enqueue(self, stream: _RankStream, data: bytes) -> None:
-        stream.queue.append((data, stream.skipped, time.time_ns()))
-        stream.skipped = 0
-        stream.held += len(data)
+        stream.queue.append((data, stream.skipped_bytes, time.time_ns()))
+        stream.skipped_bytes = 0
+        stream.queued_bytes += len(data)
 
     def _end_stream(self, stream: _RankStream) -> None:
         """Queue what the masker still holds back, and close the pipe. Hold the stream's lock."""
-        if stream.open:
-            stream.open = False
-            self._record_output(stream, stream.masked.end(), is_queue_full=False)
+        if stream.is_open:
+            stream.is_open = False
+            self._record_output(stream, stream.masker.end(), is_queue_full=False)
             self._enqueue(stream, b"")  # marks skipped bytes at the end of the log
             with contextlib.suppress(OSError):
                 self._epoll.unregister(stream.fd)
@@ -238,7 +238,7 @@ class LogPump:
                 with stream.lock:
                     if not stream.queue:
                         self._unstored_streams.discard(stream)
-                        if not stream.open:
+                        if not stream.is_open:
                             stream.parts.close()
 
     def _store_oldest_entry(self, stream: _RankStream) -> None:
@@ -258,4 +258,4 @@ class LogPump:
         finally:
             self._writing_since = None
             with stream.lock:
-                stream.held -= len(data)
+                stream.queued_bytes -= len(data)

@@ -20,7 +20,7 @@ from workers.logs.timestamps import RECORD, SUFFIX
 from workers.storage.folders import open_folder
 
 SMALL_PART_BYTES = 512 << 10  # a part with its times ends after the write that reaches this size
-FIRST = 999_999
+FIRST_PART_NUMBER = 999_999
 KEPT_PARTS = 2 * PART_BYTES // SMALL_PART_BYTES  # as much as on a disk
 WAITING_PARTS = 64  # in memory; then we skip output
 DROPPED = b"[keepstep: older output was dropped here]\n"
@@ -31,7 +31,7 @@ class _RemoteLogPart:
     number: int
     data: bytearray = field(default_factory=bytearray)
     times: bytearray = field(default_factory=bytearray)
-    stored: int = -1  # how many bytes of ``data`` are in storage; -1 before the first upload
+    stored_bytes: int = -1  # how many bytes of ``data`` are in storage; -1 before the first upload
 
 
 class RemoteLogParts:
@@ -44,7 +44,7 @@ class RemoteLogParts:
         self._url = storage_url
         self._name = name
         self._lock = threading.Lock()
-        self._parts = [_RemoteLogPart(FIRST)]
+        self._parts = [_RemoteLogPart(FIRST_PART_NUMBER)]
         self._skipped_bytes = 0
 
     def write(self, data: bytes, skipped: int, at: int) -> None:
@@ -74,7 +74,7 @@ class RemoteLogParts:
         """Store what is new, and call ``tick`` after each part. Raises the errors of storage."""
         for part in list(self._parts):
             with self._lock:
-                if part.stored == len(part.data):
+                if part.stored_bytes == len(part.data):
                     continue
                 data = bytes(part.data)
                 times = bytes(part.times)
@@ -83,18 +83,20 @@ class RemoteLogParts:
             # The times go first, so that a reader that sees the bytes also finds their time.
             folder.write(f"{name}.{part.number}{SUFFIX}", [times])
             folder.write(f"{name}.{part.number}", [data])
-            is_new_part = part.stored < 0
+            is_new_part = part.stored_bytes < 0
             expired_number = part.number + KEPT_PARTS
-            if is_new_part and expired_number <= FIRST:
+            if is_new_part and expired_number <= FIRST_PART_NUMBER:
                 folder.remove(f"{name}.{expired_number}{SUFFIX}")
-                if expired_number == FIRST:  # leave a note at the start of the log
+                if expired_number == FIRST_PART_NUMBER:  # leave a note at the start of the log
                     folder.write(f"{name}.{expired_number}", [DROPPED])
                 else:
                     folder.remove(f"{name}.{expired_number}")
-            part.stored = len(data)
+            part.stored_bytes = len(data)
             tick()
         with self._lock:  # forget the stored parts, except the newest one, which may grow
-            self._parts[:-1] = [part for part in self._parts[:-1] if part.stored < len(part.data)]
+            self._parts[:-1] = [
+                part for part in self._parts[:-1] if part.stored_bytes < len(part.data)
+            ]
 
 
 class RemoteLogs:

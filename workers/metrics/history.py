@@ -130,7 +130,7 @@ class SegmentStore:
         )
         return sorted({name for summary in summaries for name in summary.series})[:MAX_NAMES]
 
-    def starts(self) -> dict[int, int]:
+    def list_first_steps(self) -> dict[int, int]:
         """Return the first step of each generation that has a segment."""
         keys = [_parse_name(file) for file in self._list_segments()]
         # Going backward lets a generation's first segment win. A merged one holds all before it.

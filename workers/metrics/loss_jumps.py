@@ -24,11 +24,11 @@ _NOT_A_LOSS = re.compile(
     r"\b(scaler?|weight|time|seconds|secs?|s|ms|count|best|running|smooth(ed)?|ema|cum(ulative)?)\b"
 )
 
-FEW = 8  # the fewest values before the resume that show a curve
-RECENT = 60  # we estimate the noise from this many values before the resume
+MIN_VALUES_BEFORE = 8  # the fewest values before the resume that show a curve
+NOISE_VALUES = 60  # we estimate the noise from this many values before the resume
 WINDOWS = (3, 8)  # we judge the median of this many values after the resume
 NEAR_RESUME = 30  # values within this many steps of an earlier resume do not count
-NOTICEABLE = 0.01  # the loss must have fallen by this share of its last value
+MIN_FALL_SHARE = 0.01  # the loss must have fallen by this share of its last value
 SIGMAS = 5.0  # the loss must have fallen by this many times its recent spread
 
 
@@ -73,7 +73,7 @@ def find_jumps(
         resume_index = earlier[:, STEP].searchsorted(resume.step, side="right")
         before = earlier[:resume_index]
         lost = earlier[resume_index:]
-        around_resume = np.concatenate([before[-FEW:], lost, after])
+        around_resume = np.concatenate([before[-MIN_VALUES_BEFORE:], lost, after])
         if not np.isfinite(around_resume[:, MEAN]).all():
             continue  # NaN has its own event, and a script may change its course after a rollback
         finite_before = before[np.isfinite(before[:, MEAN])]
@@ -111,7 +111,7 @@ def _find_return_to_start(
     distances_to_resumes = np.abs(history[:, STEP, None] - np.array(resume.earlier))
     is_undisturbed = (distances_to_resumes > NEAR_RESUME).all(axis=1)
     for width in WINDOWS:
-        if len(after) < width or len(before) < max(FEW, 2 * width):
+        if len(after) < width or len(before) < max(MIN_VALUES_BEFORE, 2 * width):
             break
         levels = np.median(sliding_window_view(before, width), axis=1)
         start_level = levels[0]
@@ -119,7 +119,7 @@ def _find_return_to_start(
         level_after = float(np.median(after[:width]))
         gain = start_level - level_before
         noise_limit = SIGMAS * _estimate_spread(before, width)
-        had_fallen_clearly = gain > max(noise_limit, NOTICEABLE * abs(level_before))
+        had_fallen_clearly = gain > max(noise_limit, MIN_FALL_SHARE * abs(level_before))
         is_back_at_start = abs(level_after - start_level) < gain / 3
         if had_fallen_clearly and is_back_at_start:
             # A loss that has gone back up before may do so again, whatever the resume did.
@@ -136,6 +136,6 @@ def _estimate_spread(values: MetricArray, width: int) -> float:
     The estimate is higher for a short history, because it is less certain.
     """
     # Second differences cancel a trend. For normal noise, their mean size is 1.95 sigma.
-    sigma = np.abs(np.diff(values[-RECENT:], 2)).mean() / 1.95
-    short_history_factor = 1 + FEW / len(values)
+    sigma = np.abs(np.diff(values[-NOISE_VALUES:], 2)).mean() / 1.95
+    short_history_factor = 1 + MIN_VALUES_BEFORE / len(values)
     return float(sigma * np.sqrt(4 / width) * short_history_factor)

@@ -16,14 +16,14 @@ from workers.metrics.loss_jumps import STAGE, MetricArray, is_loss, select_stage
 from workers.metrics.series import EMPTY, MEAN, STEP, SeriesArray
 
 BLOCK = 25  # a level is the median of this many values
-LASTING = 3  # a rise has this many high levels in a row
+HIGH_LEVELS = 3  # a rise has this many high levels in a row
 LEVELS_BEFORE = 3  # and at least this many levels before them
 # A high level exceeds the start and the lowest level by these factors, and is not near zero.
 ABOVE_START = 2.0
 ABOVE_LOWEST = 5.0
 NEAR_ZERO = 0.01
-FALLEN = 0.95  # before a rise, the lowest level must be below this share of the start
-WOBBLE = 0.25  # a calm level exceeds the lowest before it by at most this share of the start
+FALLEN_SHARE = 0.95  # before a rise, the lowest level must be below this share of the start
+WOBBLE_SHARE = 0.25  # a calm level exceeds the lowest before it by at most this share of the start
 CALM_SHARE = 0.9  # a calm loss has at least this share of calm levels
 # We remember this many of the first and of the newest values of each loss.
 FIRST_VALUES = 8 * BLOCK
@@ -74,7 +74,7 @@ class LossRiseWatch:
         fallen.
         """
         series = self._losses[name]
-        if len(series) < (LEVELS_BEFORE + LASTING) * BLOCK:
+        if len(series) < (LEVELS_BEFORE + HIGH_LEVELS) * BLOCK:
             return None
         levels = _find_levels(series)
         start_level = _find_start_level(series)
@@ -85,18 +85,20 @@ class LossRiseWatch:
         is_high = levels > high_limit
         turns_high = np.flatnonzero(is_high[1:] & ~is_high[:-1]) + 1
         for first in turns_high:
-            end = first + LASTING
-            if first < LEVELS_BEFORE or is_high[first:end].sum() < LASTING:
+            end = first + HIGH_LEVELS
+            if first < LEVELS_BEFORE or is_high[first:end].sum() < HIGH_LEVELS:
                 continue
             bad_step = series[end * BLOCK - 1, STEP]
             if bad_step <= known_step:  # an earlier call has judged this rise
                 continue
             lowest = levels[:first].min()
-            had_fallen = lowest < FALLEN * start_level
+            had_fallen = lowest < FALLEN_SHARE * start_level
             calm_until = series[(first - 1) * BLOCK, STEP]  # the rise may begin in the block before
             earlier_losses = (loss[loss[:, STEP] < calm_until] for loss in self._losses.values())
             if had_fallen and all(map(_is_calm, earlier_losses)):
-                good_step = _find_good_step(series, levels[:first], lowest + WOBBLE * start_level)
+                good_step = _find_good_step(
+                    series, levels[:first], lowest + WOBBLE_SHARE * start_level
+                )
                 highest = levels[first:end].max()
                 return LossRise(
                     self._generation, name, good_step, int(bad_step), float(lowest), float(highest)
@@ -130,7 +132,7 @@ def _is_calm(series: SeriesArray) -> bool:
     if len(series) < BLOCK:
         return True
     levels = _find_levels(series)
-    is_calm = levels <= np.minimum.accumulate(levels) + WOBBLE * _find_start_level(series)
+    is_calm = levels <= np.minimum.accumulate(levels) + WOBBLE_SHARE * _find_start_level(series)
     return bool(series[:, MEAN].min() >= 0 and is_calm.mean() >= CALM_SHARE)
 
 

@@ -58,20 +58,20 @@ class _MetricBufferReader:
 
     def __init__(self, path: Path, is_last_rank: bool) -> None:
         self.is_last_rank = is_last_rank
-        self.watch: LossRiseWatch | None = None
+        self.rise_watch: LossRiseWatch | None = None
         self.path = path
-        self.file = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK)
-        self.stored = -1  # how many of its values are in storage; -1 before the first flush
+        self.descriptor = os.open(path, os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK)
+        self.stored_count = -1  # how many of its values are in storage; -1 before the first flush
 
-    def header(self) -> tuple[int, ...]:
+    def read_header(self) -> tuple[int, ...]:
         """Return the first step, and the counts of names, written values and freed values."""
         return HEADER.unpack(self._read(0, HEADER.size))
 
-    def names(self, count: int) -> list[str]:
+    def read_names(self, count: int) -> list[str]:
         slots = self._read(HEADER.size, min(count, MAX_NAMES) * NAME.size)
         return [name.decode(errors="replace") for (name,) in NAME.iter_unpack(slots)]
 
-    def values(self, start: int, count: int) -> NDArray[np.float64]:
+    def read_values(self, start: int, count: int) -> NDArray[np.float64]:
         """Return ``count`` values from number ``start`` on, as an array of shape (count, 4).
 
         A row has the step, the time, the number of the metric's name, and the metric's value.
@@ -84,11 +84,11 @@ class _MetricBufferReader:
 
     def free(self, count: int) -> None:
         """Tell the rank that it may overwrite the first ``count`` values."""
-        os.pwrite(self.file, count.to_bytes(8, sys.byteorder), FREED * 8)
+        os.pwrite(self.descriptor, count.to_bytes(8, sys.byteorder), FREED * 8)
 
     def _read(self, at: int, size: int) -> bytes:
         """Read ``size`` bytes at an offset. Fill up with zeros if the file was truncated."""
-        return os.pread(self.file, size, at).ljust(size, b"\0")
+        return os.pread(self.descriptor, size, at).ljust(size, b"\0")
 
 
 class MetricRecorder:
@@ -174,7 +174,7 @@ class MetricRecorder:
         with self._lock:
             while self._buffers:
                 _, buffer = self._buffers.popitem()
-                os.close(buffer.file)
+                os.close(buffer.descriptor)
 
     def _try_flush(self) -> bool:
         """Flush, and wake the waiters even if that fails. Return whether a segment began."""
@@ -204,15 +204,15 @@ class MetricRecorder:
         newest_generation = max((generation for generation, _ in buffers), default=0)
         has_begun_segment = False
         for generation, buffer in buffers:
-            is_first_flush = buffer.stored < 0
-            if is_first_flush and buffer.header()[FIRST_STEP] > 0:
+            is_first_flush = buffer.stored_count < 0
+            if is_first_flush and buffer.read_header()[FIRST_STEP] > 0:
                 has_begun_segment = True
             while self._store_segment(generation, buffer):
                 has_begun_segment = True
             if generation < newest_generation and not self._is_draining:
                 with self._lock:
                     buffer.path.unlink(missing_ok=True)
-                    os.close(self._buffers.pop((generation, buffer.is_last_rank)).file)
+                    os.close(self._buffers.pop((generation, buffer.is_last_rank)).descriptor)
         self.check.compare(newest=newest_generation)
         if has_begun_segment:
             for is_last_rank in {buffer.is_last_rank for _, buffer in buffers}:
@@ -241,12 +241,12 @@ class MetricRecorder:
 
         Returns whether that segment is full, so that another one follows.
         """
-        first_step, _, written_count, freed_count = buffer.header()
+        first_step, _, written_count, freed_count = buffer.read_header()
         held_count = written_count - freed_count
         is_header_valid = 0 <= held_count <= CAPACITY  # the script can overwrite it
-        if not first_step or written_count == buffer.stored or not is_header_valid:
+        if not first_step or written_count == buffer.stored_count or not is_header_valid:
             return False
-        values = buffer.values(freed_count, min(held_count, MAX_POINTS + 1))
+        values = buffer.read_values(freed_count, min(held_count, MAX_POINTS + 1))
         is_full = len(values) > MAX_POINTS
         if is_full:
             # Cut before the last step, so that it stays in one segment, unless it is the only one.
@@ -254,7 +254,7 @@ class MetricRecorder:
             values = values[: steps.searchsorted(steps[-1]) or MAX_POINTS]
         names = [
             self._mask(name).encode()[:MAX_NAME_BYTES].decode(errors="ignore")
-            for name in buffer.names(buffer.header()[NAMES])
+            for name in buffer.read_names(buffer.read_header()[NAMES])
         ]
         segment_start = int(values[0, 0]) if freed_count else first_step
         metrics = _split_by_name(names, values)
@@ -265,14 +265,14 @@ class MetricRecorder:
             self.check.add(generation, segment_start, metrics)
         losses = [name for name in metrics if is_loss(name)][:MAX_LOSSES]
         if losses:
-            if buffer.watch is None:
-                buffer.watch = self._begin_watch(
+            if buffer.rise_watch is None:
+                buffer.rise_watch = self._begin_watch(
                     generation, buffer.is_last_rank, {*losses, STAGE}, first_step
                 )
-            self.rise = buffer.watch.add(metrics) or self.rise
-        buffer.stored = freed_count + len(values)
+            self.rise = buffer.rise_watch.add(metrics) or self.rise
+        buffer.stored_count = freed_count + len(values)
         if is_full:
-            buffer.free(buffer.stored)
+            buffer.free(buffer.stored_count)
         return is_full
 
     def _find_earlier_rise(self, generation: int) -> None:
@@ -283,7 +283,9 @@ class MetricRecorder:
         resume = self.check.pending.get(generation)
         if resume is None:
             return
-        if any(buffer.watch for number, buffer in self._open_buffers() if number == generation):
+        if any(
+            buffer.rise_watch for number, buffer in self._open_buffers() if number == generation
+        ):
             return
         for is_last_rank in (False, True):
             names = SegmentStore(self._url, is_last_rank=is_last_rank).names()
@@ -300,7 +302,7 @@ class MetricRecorder:
         """
         watch = LossRiseWatch(generation)
         history = SegmentStore(self._url, (self._attempt, generation), is_last_rank)
-        if first_step > 1 and (starts := history.starts()):
+        if first_step > 1 and (starts := history.list_first_steps()):
             earlier = read_around_resume(history, names, min(starts.values()), first_step - 1)
 
             def add_steps_until(last: int) -> LossRise | None:

@@ -33,9 +33,9 @@ class _PendingResume:
     step: int
     new: dict[str, SeriesArray] = field(default_factory=dict)  # the first values since the resume
     old: dict[str, SeriesArray] = field(default_factory=dict)  # the history from before it
-    changed: bool = False  # ``new`` has grown since the last comparison
-    complete: bool = False  # we need no further values
-    failed: bool = False  # reading the history has failed, and we have logged that
+    has_new_values: bool = False  # ``new`` has grown since the last comparison
+    is_complete: bool = False  # we need no further values
+    has_failed: bool = False  # reading the history has failed, and we have logged that
 
 
 class LossJumpCheck:
@@ -71,12 +71,12 @@ class LossJumpCheck:
         }
         known_count = sum(len(series) for name, series in pending.new.items() if name != STAGE)
         if sum(map(len, losses.values())) > known_count:
-            pending.changed = True
+            pending.has_new_values = True
         stages = slice_series(metrics.get(STAGE, EMPTY), 0, last_step).copy()
         pending.new = losses | {STAGE: stages}
         is_past_last_step = any(series[-1, STEP] >= last_step for series in metrics.values())
         has_enough_values = min(map(len, losses.values()), default=0) == wanted_count
-        pending.complete = is_past_last_step or has_enough_values
+        pending.is_complete = is_past_last_step or has_enough_values
 
     def compare(self, newest: int) -> None:
         """Compare the added values with the history, and forget the resumes that are decided.
@@ -85,27 +85,31 @@ class LossJumpCheck:
         """
         for generation, pending in [*self.pending.items()]:
             try:
-                jumps = self._find_jumps_in_history(generation, pending) if pending.changed else []
+                jumps = (
+                    self._find_jumps_in_history(generation, pending)
+                    if pending.has_new_values
+                    else []
+                )
             except Exception as error:  # storage libraries raise many types
-                if not pending.failed:
+                if not pending.has_failed:
                     _log.warning(
                         "comparing the metrics of generation %d with their history failed; "
                         "trying again: %s",
                         generation,
                         error,
                     )
-                pending.failed = True
+                pending.has_failed = True
                 continue
             if jumps:
                 self.warnings.append((generation - 1, _format_warning(jumps, pending.step)))
-            pending.changed = False
-            if jumps or pending.complete or generation < newest:
+            pending.has_new_values = False
+            if jumps or pending.is_complete or generation < newest:
                 del self.pending[generation]
 
     def _find_jumps_in_history(self, generation: int, pending: _PendingResume) -> list[LossJump]:
         spec = pending.spec
         history = SegmentStore(spec.storage_url, before=(spec.attempt, generation))
-        starts = history.starts()
+        starts = history.list_first_steps()
         if not starts:  # a retry has a history of its own, and may train with other settings
             return []
         first_step = min(starts.values())

@@ -20,7 +20,7 @@ from workers.system.clock import seconds_since_boot
 from workers.system.processes import is_only_machine
 
 PROBE_S = 0.2  # between two probes of a link
-PENDING = 10  # unanswered probes that may still succeed
+MAX_PENDING = 10  # unanswered probes that may still succeed
 # With ``auto``, a link that never worked is broken after this time at the latest.
 FIRST_CONTACT_S = 5.0
 # ``network_s: auto``. Ranks without snapshots lose work in a restart, so they get more time.
@@ -43,7 +43,7 @@ class _LinkProbe:
 
     def __init__(self, address: PeerAddress) -> None:
         self.address = address
-        self.worked = False
+        self.has_worked = False
         self.silent_s = 0.0
         self._silent_since = 0.0  # when the first unanswered probe began
         self._pending: list[socket.socket] = []
@@ -52,14 +52,14 @@ class _LinkProbe:
         """Look for an answer, then send the next probe."""
         now = seconds_since_boot()
         if any(map(_is_connected, self._pending)):
-            self.worked = True
+            self.has_worked = True
             self.close()
         if not self._pending:
             self._silent_since = now
         self.silent_s = now - self._silent_since
         with contextlib.suppress(OSError):
             self._pending.append(self.address.connect())
-        if len(self._pending) > PENDING:
+        if len(self._pending) > MAX_PENDING:
             self._pending.pop(0).close()
 
     def close(self) -> None:
@@ -103,7 +103,7 @@ class LinkMonitor:
         for probe in self._probes.values():
             probe.repeat()
 
-    def broken(self) -> tuple[BrokenLink, ...]:
+    def list_broken(self) -> tuple[BrokenLink, ...]:
         """Return the links that have been silent for ``limit_s`` seconds.
 
         With ``network_s: auto``, a link that has never worked gets at most FIRST_CONTACT_S.
@@ -114,5 +114,5 @@ class LinkMonitor:
         return tuple(
             BrokenLink(probe.address, probe.silent_s)
             for probe in self._probes.values()
-            if probe.silent_s >= (self.limit_s if probe.worked else first_contact_limit_s)
+            if probe.silent_s >= (self.limit_s if probe.has_worked else first_contact_limit_s)
         )

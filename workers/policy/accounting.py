@@ -15,7 +15,7 @@ from keepstep.protocol.report import RankPhase, StepTimes
 from workers.contract.messages import Incident, Outcome, RankReport
 from workers.contract.protection import LaterStage
 from workers.contract.timesheet import Bucket, Timesheet
-from workers.policy.diagnosis.counted_steps import resumed_step
+from workers.policy.diagnosis.counted_steps import find_resumed_step
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import CoordinatorState, Group
 from workers.policy.model.group_state import TimeAccount
@@ -316,7 +316,7 @@ def _continues_counted_steps(group: Group, account: TimeAccount) -> bool:
     This is for scripts that report no steps. Only then can we tell repeated updates from new ones.
     """
     highest_count = max(group.progress.counted_step or 0, group.protection.starts.highest_lost_step)
-    return resumed_step(group, group.ranks) is not None and highest_count >= account.best_step
+    return find_resumed_step(group, group.ranks) is not None and highest_count >= account.best_step
 
 
 def _advance_to_step(account: TimeAccount, step: int) -> TimeAccount:

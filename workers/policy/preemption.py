@@ -73,7 +73,7 @@ def save_and_vacate(group: Group, observation: GroupObservation, now: float) -> 
         return GroupDecision(group, save_result, "WritingFinalCheckpoint", now + REPEAT_S)
     problem = save_result
     checkpoints = group.stored.checkpoints
-    if problem is None and checkpoints and checkpoints[-1].url in group.stored.damaged:
+    if problem is None and checkpoints and checkpoints[-1].url in group.stored.damaged_urls:
         problem = "its checkpoint was damaged when it was read back"
     # At a rung, end even without a checkpoint. The ranks would only pause again after each step.
     if is_at_rung(group):
@@ -86,14 +86,14 @@ def save_and_vacate(group: Group, observation: GroupObservation, now: float) -> 
             )
         group = _refuse(group, now, problem)
     return replace(
-        group.go(CoordinatorState.STOPPING, now),
-        checkpointing=group.checkpointing.without_last_tries(),
+        group.enter_stage(CoordinatorState.STOPPING, now),
+        checkpointing=group.checkpointing.without_failed_final_save(),
     )
 
 
 def has_started_small(group: Group) -> bool:
     """Return whether the attempt lacks nodes, and the script has not shown that it allows that."""
-    return group.first and len(group.spec.nodes) < group.spec.resources.nodes
+    return group.has_never_trained and len(group.spec.nodes) < group.spec.resources.nodes
 
 
 def end_undersized_group(group: Group, now: float, why: str) -> GroupDecision:

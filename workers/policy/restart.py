@@ -16,14 +16,18 @@ from workers.contract.messages import FailureClass, RankReport
 from workers.policy.accounting import set_preparing, update_time_account
 from workers.policy.checkpoints.checkpointing import apply_task_results, decide_checkpointing
 from workers.policy.diagnosis.counted_steps import follow_reporting, remember_counted
-from workers.policy.diagnosis.incidents import mark_training, remember_last_step, with_witnesses
+from workers.policy.diagnosis.incidents import (
+    correct_by_survivors,
+    mark_training,
+    remember_last_step,
+)
 from workers.policy.diagnosis.lost_progress import remember_later_stage, remember_start
 from workers.policy.diagnosis.protection import judge_protection, remember_protection
 from workers.policy.diagnosis.rank_progress import (
     can_unstage,
+    find_training_start,
     mark_ended_if_raised,
     report_nonfinite,
-    training_since,
 )
 from workers.policy.diagnosis.verdict import (
     has_failed,
@@ -88,7 +92,7 @@ from workers.policy.recovery.node_replacement import (
 )
 from workers.policy.recovery.node_shutdowns import (
     follow_shutdowns,
-    has_own_progress,
+    must_let_script_save,
     must_save_now,
     would_strand_files,
 )
@@ -146,9 +150,8 @@ def decide_group(group: Group, observation: GroupObservation, now: float) -> Gro
     group, new_tasks = apply_task_results(group, observation, now)
     group, naming_tasks = compare_replicas(group, observation, now)
     new_tasks += naming_tasks
-    observation = replace(
-        observation, tasks=observation.tasks.union(new_tasks)
-    )  # they count as running already
+    # They count as running already.
+    observation = replace(observation, tasks=observation.tasks.union(new_tasks))
     group = judge_resume(group, observation, now)
 
     # Go from stage to stage, until one must act or wait.
@@ -199,7 +202,7 @@ def _decide_transition(group: Group, observation: GroupObservation, now: float) 
         group = end_idle_group(group, now)
     is_idle = group.stage in _BETWEEN_GENERATIONS
     if group.membership.should_vacate and is_idle and not _is_state_on_its_way(group):
-        group = group.go(CoordinatorState.SAVING, now)
+        group = group.enter_stage(CoordinatorState.SAVING, now)
     if must_save_now(group, observation, now):  # a node shuts down
         group = group.stop_training(CoordinatorState.SAVING, now)
     if group.membership.lost and group.stage in _BETWEEN_GENERATIONS:
@@ -219,7 +222,9 @@ def _is_state_on_its_way(group: Group) -> bool:
 
     If they are lost too and a copy holder has the state, that holder can save it.
     """
-    return group.membership.is_untried and not (group.depends_on_holder and group.membership.lost)
+    return group.membership.has_just_changed and not (
+        group.depends_on_holder and group.membership.lost
+    )
 
 
 def _end_must_wait(group: Group, observation: GroupObservation, now: float) -> bool:
@@ -235,7 +240,7 @@ def _end_must_wait(group: Group, observation: GroupObservation, now: float) -> b
         if membership.lost and not membership.spares and choose_active_nodes(group, now) is None:
             return False  # a cancelled job gets no more nodes
     has_replacement = bool(membership.lost and membership.spares)
-    is_changing = group.fetching or membership.is_untried or has_replacement
+    is_changing = group.is_fetching or membership.has_just_changed or has_replacement
     return request.save and is_changing and now - request.at < SETTLE_S
 
 
@@ -324,7 +329,7 @@ def _decide_placing(group: Group, observation: GroupObservation, now: float) -> 
         if agent.status is None or agent.missing_since is not None
     ]
     if not silent:
-        return group.go(CoordinatorState.WARMING, now)
+        return group.enter_stage(CoordinatorState.WARMING, now)
     if now - group.since > PLACING_S:
         names = format_node_names(group, silent)
         text = f"KeepStep's agents on these nodes did not respond within {PLACING_S:.0f} s: {names}"
@@ -367,7 +372,7 @@ def _start_generation(group: Group, observation: GroupObservation, now: float) -
     incarnations = {
         agent.index: agent.status.incarnation for agent in observation.agents if agent.status
     }
-    return replace(group.go(CoordinatorState.LOCATING, now), incarnations=incarnations)
+    return replace(group.enter_stage(CoordinatorState.LOCATING, now), incarnations=incarnations)
 
 
 def _decide_launching(group: Group, observation: GroupObservation, now: float) -> Transition:
@@ -378,7 +383,7 @@ def _decide_launching(group: Group, observation: GroupObservation, now: float) -
         return handle_failure(group, now, node_failure)
     generation = group.generation.number
     if all(agent.status and agent.status.generation == generation for agent in observation.agents):
-        return group.go(CoordinatorState.TRAINING, now)
+        return group.enter_stage(CoordinatorState.TRAINING, now)
     start_failure = judge_start_problem(group, observation, now)
     if start_failure is not None:
         return handle_failure(group, now, start_failure)
@@ -397,7 +402,9 @@ def _decide_training(group: Group, observation: GroupObservation, now: float) ->
     end = group.end
     if end is not None and any(rank.ended_at is None for rank in ranks):
         text = f"sent SIGTERM to all ranks; SIGKILL follows after {end.grace_s:.0f} s"
-        group = group.with_event(now, EventReason.ENDING, text).go(CoordinatorState.ENDING, now)
+        group = group.with_event(now, EventReason.ENDING, text).enter_stage(
+            CoordinatorState.ENDING, now
+        )
         return GroupDecision(
             group, (TerminateRanks(group.generation.number),), "EndRequested", now + end.grace_s
         )
@@ -413,7 +420,7 @@ def _decide_training(group: Group, observation: GroupObservation, now: float) ->
     failed = (rank for rank in all_ranks if has_failed(rank))
     # A lost node is the cause, unless a rank has failed for a reason of its own.
     if node_failure is not None and (verdict is None or all(map(is_secondary_failure, failed))):
-        return handle_failure(group, now, with_witnesses(node_failure, group, observation))
+        return handle_failure(group, now, correct_by_survivors(node_failure, group, observation))
     move_result = finish_move(group, observation, ranks, now)
     if move_result is not None:
         return move_result
@@ -437,7 +444,7 @@ def _decide_without_failure(
     all_exited = len(ranks) == group.spec.world_size and all(rank.exit_code == 0 for rank in ranks)
     if has_started_small(group) and not all(rank.elastic for rank in ranks):
         # The script has until it trains to say that it allows fewer nodes.
-        is_training = (training_since(group, ranks, now) or math.inf) <= now
+        is_training = (find_training_start(group, ranks, now) or math.inf) <= now
         if all_exited or is_training:
             why = "its script does not allow that; see `elastic` in `run.restore`"
             return end_undersized_group(group, now, why)
@@ -457,7 +464,7 @@ def _watch_progress(
         storage_result = blame_storage(group, observation, now, hang.verdict)
         if storage_result is not None:
             return storage_result
-        if hang.all_ranks:
+        if hang.must_restart_all:
             return handle_failure(hang.group, now, hang.verdict)
         return restart_after_failure(hang.group, ranks, now, hang.verdict)
     group = hang.group
@@ -466,10 +473,10 @@ def _watch_progress(
     if has_staged and can_unstage(group, ranks):
         actions = (UnstageCheckpoints(), *actions)
     if not group.generation.training:
-        training_at = training_since(group, ranks, now)
+        training_at = find_training_start(group, ranks, now)
         if training_at is not None and training_at <= now:
             group = mark_training(group, ranks, now)
-        elif not has_own_progress(group, observation):
+        elif not must_let_script_save(group, observation):
             # No move begins before the first new step, unless the script must save for a shutdown.
             times = (training_at, hang.look_again_at, now + FIRST_STEP_CHECK_S)
             look_again_at = min(time for time in times if time is not None)
@@ -520,7 +527,9 @@ def _handle_clean_exit(
         return handle_failure(group, now, incomplete_verdict)
     if not group.generation.training:
         group = mark_training(group, ranks, now)
-    return await_outputs(group, observation, now) or group.go(CoordinatorState.FINISHING, now)
+    return await_outputs(group, observation, now) or group.enter_stage(
+        CoordinatorState.FINISHING, now
+    )
 
 
 def _decide_stopping(group: Group, observation: GroupObservation, now: float) -> Transition:
@@ -551,7 +560,7 @@ def _decide_stopping(group: Group, observation: GroupObservation, now: float) ->
     if list_link_failures(observation, now) and now - group.since < AGENT_RETURN_S:
         return GroupDecision(group, (), "WaitingForNetwork", now + REPEAT_S)
     if needs_node_change(group, now):
-        return group.go(CoordinatorState.REPLACING, now)
+        return group.enter_stage(CoordinatorState.REPLACING, now)
     if group.recovery is not None and group.recovery.stopped_at is None:
         group = replace(group, recovery=replace(group.recovery, stopped_at=now))
     if group.history.not_before is not None and now < group.history.not_before:
@@ -559,7 +568,7 @@ def _decide_stopping(group: Group, observation: GroupObservation, now: float) ->
         group = replace(group, since=group.history.not_before)
         return GroupDecision(group, (), "BackingOff", group.history.not_before)
     if not all(agent.status and agent.status.ready for agent in observation.agents):
-        return group.go(CoordinatorState.WARMING, now)
+        return group.enter_stage(CoordinatorState.WARMING, now)
     return _start_generation(group, observation, now)
 
 

@@ -131,7 +131,9 @@ def end_idle_group(group: Group, now: float) -> Group:
     assert group.end is not None
     if group.end.save and group.may_hold_state:
         text = "the job was not training; its newest state is being saved"
-        return group.with_event(now, EventReason.ENDING, text).go(CoordinatorState.SAVING, now)
+        return group.with_event(now, EventReason.ENDING, text).enter_stage(
+            CoordinatorState.SAVING, now
+        )
     group = group.with_event(
         now, EventReason.ENDING, "the job was not training, so it ends at once"
     )
@@ -159,7 +161,7 @@ def end_after_failure(
     """End the group after a failure, and save its newest state first."""
     closed = close_group(group, now, outcome, reason, message)
     if group.may_hold_state:
-        return replace(closed, group=closed.group.go(CoordinatorState.SAVING, now))
+        return replace(closed, group=closed.group.enter_stage(CoordinatorState.SAVING, now))
     return closed
 
 
@@ -181,7 +183,7 @@ def decide_ending(group: Group, observation: GroupObservation, now: float) -> Gr
         text += _describe_crashed_rank(ranks)
     group = group.with_event(now, EventReason.ENDING, text)
     if request.save and group.may_hold_state:
-        return decide_saving(group.go(CoordinatorState.SAVING, now), observation, now)
+        return decide_saving(group.enter_stage(CoordinatorState.SAVING, now), observation, now)
     group = _report_unsaved(group, ranks, now)
     return close_group(group, now, Outcome.STOPPED, Reason.STOPPED, ON_REQUEST)
 
@@ -239,7 +241,7 @@ def lose_group(
         reason in (Reason.CANNOT_START, Reason.START_TIMEOUT)
         and group.stage is not CoordinatorState.PLACING
     )
-    has_given_up_on_node = reason in AFTER_WAITING and not group.first
+    has_given_up_on_node = reason in AFTER_WAITING and not group.has_never_trained
     if saves or cannot_start or has_given_up_on_node:
         return end_after_failure(group, now, Outcome.LOST, reason, message)
     return close_group(group, now, Outcome.LOST, reason, message)  # storage has the newest state
@@ -272,7 +274,7 @@ def decide_closing(group: Group, observation: GroupObservation, now: float) -> G
     stop_actions = (StopRanks(group.generation.number),)
     if _must_await_upload(group, observation, now):
         problem = find_storage_problem(group, observation, needs_writes=True)
-        waiting = group if problem is None else group.waiting_for_storage(now, problem)
+        waiting = group if problem is None else group.with_storage_wait(now, problem)
         return GroupDecision(waiting, stop_actions, "WaitingForStorage", now + REPEAT_S)
     group = replace(group, storage_wait=None)
     waited_s = now - group.since
@@ -290,7 +292,7 @@ def decide_closing(group: Group, observation: GroupObservation, now: float) -> G
     if all_stopped or waited_s > STOP_LIMIT_S:
         assert group.result.outcome is not None
         ended_at = group.result.ended_at or _find_end_time(group, now)
-        group = group.go(CoordinatorState.ENDED, now).with_result(ended_at=ended_at)
+        group = group.enter_stage(CoordinatorState.ENDED, now).with_result(ended_at=ended_at)
         return GroupDecision(group, (), group.result.reason)
     return GroupDecision(group, stop_actions, "StoppingRanks", now + REPEAT_S)
 

@@ -50,7 +50,7 @@ class PreparationContext:
     """Holds the progress, log, time limit and cache folders of a job's preparation on one node.
 
     ``env``: the node's variables, with the mark of the group.
-    ``changed`` is called, from any thread, when ``doing`` has changed.
+    ``changed`` is called, from any thread, when ``activity`` has changed.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class PreparationContext:
         self.env = env
         self.secrets = secrets
         self.work = tmp  # the working directory, once it exists
-        self.doing = ""  # for users; empty until there is real work, and after it
+        self.activity = ""  # for users; empty until there is real work, and after it
         # For each input that differs from that of the retried job: a sentence for users.
         self.changed_inputs: dict[str, str] = {}
         # For users, if the job's packages do not fit the inherited ones.
@@ -117,13 +117,13 @@ class PreparationContext:
 
     @contextlib.contextmanager
     def working(self) -> Iterator[None]:
-        """Store the log while the work runs. After a failure, ``doing`` stays."""
+        """Store the log while the work runs. After a failure, ``activity`` stays."""
         done = threading.Event()
         storing = start_thread(self._store_log_until, done)
         try:
             yield
         except Exception as error:
-            self.doing = self.doing or "preparing"
+            self.activity = self.activity or "preparing"
             self.log(f"failed: {error}")
             done.set()
             futures.wait([storing], STORE_LAST_S)  # the group ends when it learns of the failure
@@ -133,8 +133,8 @@ class PreparationContext:
 
     def begin(self, doing: str) -> None:
         """Show what takes time now, such as "installing 12 packages"."""
-        if doing != self.doing:
-            self.doing = doing
+        if doing != self.activity:
+            self.activity = doing
             self._changed()
             if doing:
                 self.log(doing)
@@ -154,7 +154,8 @@ class PreparationContext:
             log = self._log
             if log != self._stored_log and not self._closed:  # a closed job's folder may be gone
                 with contextlib.suppress(Exception):  # a log must not stop a job
-                    safe_length = self._mask.safe(log)  # the rest may be the start of a secret
+                    # The rest may be the start of a secret.
+                    safe_length = self._mask.maskable_length(log)
                     text = self._mask.data(log[:safe_length])
                     open_folder(self.spec.storage_url).child(PREPARATION_LOGS).write(
                         self._log_name, [title, text]
@@ -171,11 +172,11 @@ class PreparationContext:
         if time.monotonic() > self._deadline:
             limit = f"timeouts.prepare_s = {self.spec.timeouts.prepare_s:g} s"
             raise UnusableJob(
-                f"it was still {self.doing or 'preparing'} after {limit}; "
+                f"it was still {self.activity or 'preparing'} after {limit}; "
                 "see `keepstep logs --preparation`, or raise the limit"
             )
 
-    def entry(self, name: str, what: str, make: Callable[[Path], None]) -> CacheEntry:
+    def use_cache_entry(self, name: str, what: str, make: Callable[[Path], None]) -> CacheEntry:
         """Return a folder of the cache, see ``NodeCache.use``.
 
         ``what``: its name for users. The caller closes it, or calls ``keep``.
@@ -195,7 +196,7 @@ class PreparationContext:
             self.close()
         return entry.path
 
-    def disk_full(self) -> CannotPrepare:
+    def handle_full_disk(self) -> CannotPrepare:
         """Free the cache's disk so that the next try may fit, and return the error for this try."""
         self.cache.evict_all()
         return CannotPrepare(

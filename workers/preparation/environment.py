@@ -69,7 +69,7 @@ def prepare_runtime(
     build = partial(_build_environment, preparation, uv, runtime, locked, interpreter)
     # If an environment is spoiled, we build the next one, because other jobs may still use it.
     for number in itertools.count():
-        entry = preparation.entry(f"env-{key}-{number}", "its runtime", build)
+        entry = preparation.use_cache_entry(f"env-{key}-{number}", "its runtime", build)
         if _is_intact(entry.path):
             break
         entry.discard()

@@ -122,7 +122,7 @@ def open_image(preparation: PreparationContext, runtime: RuntimeSpec) -> ImagePy
     if "TMPDIR" in os.environ:
         engine_env["TMPDIR"] = os.environ["TMPDIR"]
     images = ImagePuller(preparation, engine, engine_env)
-    image, content_id = images.of_job(runtime.image)
+    image, content_id = images.ensure_job_image(runtime.image)
     python = _inspect_python(images, runtime, image, content_id)
 
     mounts = _choose_mounts(preparation)
@@ -159,7 +159,9 @@ def _inspect_python(
     engine = images.engine
     cache_key = repr((content_id, engine.name, engine.options, runtime.venv, _DESCRIBE))
     name = f"image-{hashlib.sha256(cache_key.encode()).hexdigest()[:32]}"
-    entry = preparation.entry(name, "its image", partial(_describe_python, images, runtime, image))
+    entry = preparation.use_cache_entry(
+        name, "its image", partial(_describe_python, images, runtime, image)
+    )
     described = preparation.keep(entry)
     path, version, sites, frameworks, scripts, search_path, variables = json.loads(
         (described / "python.json").read_text()

@@ -52,7 +52,7 @@ class ImagePuller:
     engine: ContainerEngine
     env: Mapping[str, str]
 
-    def of_job(self, name: str) -> tuple[str, str]:
+    def ensure_job_image(self, name: str) -> tuple[str, str]:
         """Get the job's image. Return what the engine calls it, and the id of its content.
 
         The first node to get here pins the image for all. A retry keeps the pin of its parent.
@@ -186,7 +186,7 @@ class ImagePuller:
             assert problem is not None
             raise problem
 
-        entry = self.preparation.entry(f"sif-{pin.id[-32:]}", "its image", pull)
+        entry = self.preparation.use_cache_entry(f"sif-{pin.id[-32:]}", "its image", pull)
         return str(self.preparation.keep(entry) / "image.sif")
 
     def _run_engine(self, *arguments: str, quiet: bool = False) -> tuple[int, str]:

@@ -207,7 +207,7 @@ def _ensure_cached(
     content = job_input.url.encode(errors="replace") + encode_listing(listing)
     key = hashlib.sha256(content).hexdigest()[:32]
     for number in itertools.count():
-        entry = preparation.entry(
+        entry = preparation.use_cache_entry(
             f"input-{key}-{number}",
             f"inputs/{job_input.name}",
             partial(_copy_into_cache, preparation, job_input, source, listing),

@@ -190,7 +190,9 @@ def _find_other_python(preparation: PreparationContext, uv: UvRunner, version: s
         )
 
     folder = preparation.keep(
-        preparation.entry(f"python-{version.replace('.', '-')}", f"Python {version}", download)
+        preparation.use_cache_entry(
+            f"python-{version.replace('.', '-')}", f"Python {version}", download
+        )
     )
     return str(min(folder.glob("*/bin/python3")).resolve())
 

@@ -21,7 +21,7 @@ def prepare_node(preparation: PreparationContext, is_first: bool) -> PreparedRun
             return runtime
         except OSError as error:
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                raise preparation.disk_full() from error
+                raise preparation.handle_full_disk() from error
             raise
 
 

@@ -142,7 +142,9 @@ def _reuse_or_resolve(
             (folder / lock.NAME).write_text(job_lock.text)
 
     name = f"lock-{hashlib.sha256(repr((job_facts, node_facts)).encode()).hexdigest()[:32]}"
-    with contextlib.closing(preparation.entry(name, "the versions of its packages", make)) as entry:
+    with contextlib.closing(
+        preparation.use_cache_entry(name, "the versions of its packages", make)
+    ) as entry:
         return PackageLock.parse((entry.path / lock.NAME).read_text())
 
 

@@ -16,7 +16,7 @@ from keepstep.launcher.container import NOT_STARTED
 from workers.preparation import lock
 from workers.preparation.context import CannotPrepare, PreparationContext, UnusableJob
 
-SHOWN = 1500  # characters of the output in an error
+SHOWN_CHARACTERS = 1500  # characters of the output in an error
 # pip's setting -> uv's variable, what separates its values there, and other variables that mean the
 # same.
 _FROM_PIP = {
@@ -172,7 +172,7 @@ class UvRunner:
         ``what`` begins the error. Raises UnusableJob, CannotPrepare, OSError.
         """
         preparation = self._preparation
-        uv_cache = preparation.entry(self._cache_name, "uv's cache", lambda _: None)
+        uv_cache = preparation.use_cache_entry(self._cache_name, "uv's cache", lambda _: None)
         with contextlib.closing(uv_cache), preparation.cache.changing(uv_cache):
             node_variables = {
                 name: value
@@ -198,7 +198,7 @@ class UvRunner:
         if code == 0:
             return
         if _DISK_FULL.search(output):
-            raise preparation.disk_full()
+            raise preparation.handle_full_disk()
         raise classify_failure(what, code, output)
 
 
@@ -211,7 +211,7 @@ def classify_failure(what: str, code: int, output: str) -> CannotPrepare:
         return CannotPrepare(f"{what}: the process was killed by signal {abs(code) % 128}")
     last_error_at = max(0, output.rfind("\nerror: "))
     reason = " ".join(output[last_error_at:].split())
-    if len(reason) > SHOWN:
-        reason = f"{reason[: SHOWN // 3]} ... {reason[-2 * SHOWN // 3 :]}"
+    if len(reason) > SHOWN_CHARACTERS:
+        reason = f"{reason[: SHOWN_CHARACTERS // 3]} ... {reason[-2 * SHOWN_CHARACTERS // 3 :]}"
     error_class = CannotPrepare if _OUTAGE.search(output) else UnusableJob
     return error_class(f"{what}: {reason or f'exit code {code}'}")

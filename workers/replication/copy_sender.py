@@ -87,9 +87,9 @@ class _OutgoingSnapshot:
 class CopySender:
     """Sends snapshots to one copy holder during one generation.
 
-    ``step``: the newest that the holder has confirmed. ``problem``: why it has given up. Its owner
-    keeps ``step_s``, the duration of a step, up to date. The thread calls ``progress`` for the
-    newest finished step, and ``overtaken`` if only rounds can help.
+    ``confirmed_step``: the newest that the holder has confirmed. ``problem``: why it has given up.
+    Its owner keeps ``step_s``, the duration of a step, up to date. The thread calls ``progress``
+    for the newest finished step, and ``overtaken`` if only rounds can help.
     """
 
     def __init__(
@@ -106,13 +106,13 @@ class CopySender:
         self._holder = holder
         self._get_rounds = rounds
         self._get_finished_step = progress
-        self.step = 0
+        self.confirmed_step = 0
         self.step_s = 0.0
         self.problem: str | None = None
         self._on_overtaken = overtaken
         self._failures = 0
         self._durations_s = deque([0.0], maxlen=3)  # of the newest transfers
-        self._awaits_sketches = False  # of the step after ``step``
+        self._awaits_sketches = False  # of the step after ``confirmed_step``
         self._ended = threading.Event()
         self._channel: PeerChannel | None = None
         start_thread(self._run)
@@ -132,11 +132,11 @@ class CopySender:
         while self.problem is None and not self._ended.wait(self._choose_sleep(due_at)):
             started_at = time.monotonic()
             try:
-                if started_at >= due_at and self._find_step_to_send() > self.step:
+                if started_at >= due_at and self._find_step_to_send() > self.confirmed_step:
                     self._send_newest()
                     self._failures = 0
                     due_at = time.monotonic() + self._choose_pause_after(started_at)
-                elif self._awaits_sketches and self._get_finished_step() > self.step:
+                elif self._awaits_sketches and self._get_finished_step() > self.confirmed_step:
                     self._send_late_sketches()
             except Exception as error:  # the job can write anything into its slots
                 self._count_failure(error)
@@ -172,7 +172,7 @@ class CopySender:
         It is 0 until the ranks have finished a step that is neither sent nor the restored one. So a
         restart has the network and the cores to itself.
         """
-        if self._get_finished_step() <= max(self._position.restored, self.step):
+        if self._get_finished_step() <= max(self._position.restored, self.confirmed_step):
             return 0
         steps_of_ranks = [
             {header.step for *_, header in iter_headers(self._shm, [rank]) if header.complete}
@@ -180,7 +180,7 @@ class CopySender:
         ]
         common_steps = set.intersection(*steps_of_ranks)
         rounds = self._get_rounds()
-        request = rounds.call if rounds else None
+        request = rounds.request if rounds else None
         if request:  # in rounds, only the agreed step is safe from being overwritten
             common_steps &= {request.verdict.agreed}
         return max(common_steps, default=0)
@@ -208,7 +208,9 @@ class CopySender:
             has_sketches = self._send_sketches(channel, step)
             headers = tuple(snapshot.header for snapshot in snapshots)
             channel.send(CopyOffer(self._position.generation, self._position.restored, headers))
-            self.step = _answer_reads(channel, snapshots, is_first=not self.step).step
+            self.confirmed_step = _answer_reads(
+                channel, snapshots, is_first=not self.confirmed_step
+            ).step
             self._awaits_sketches = not has_sketches
 
     def _open_snapshot(
@@ -225,13 +227,13 @@ class CopySender:
     def _send_late_sketches(self) -> None:
         self._awaits_sketches = False
         with self._connect() as channel:
-            self._send_sketches(channel, self.step)
+            self._send_sketches(channel, self.confirmed_step)
 
     def _send_sketches(self, channel: PeerChannel, step: int) -> bool:
         """Send what a resume from the copy needs for its verification: each rank's sketches.
 
-        A sketch summarizes the step after a snapshot. It sends those that begin or end at ``step``,
-        and returns whether each rank had one that begins there.
+        A sketch summarizes the step after a snapshot. It sends those that begin or end at
+        ``confirmed_step``, and returns whether each rank had one that begins there.
         """
         is_complete = True
         for rank in self._position.ranks:

@@ -25,7 +25,7 @@ from typing import TypeVar
 
 import xxhash
 
-from keepstep.snapshot.formats.blocks import BLOCK, SUM, matches_checksums
+from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES, matches_checksums
 from keepstep.snapshot.formats.slots import (
     COMPLETE,
     NOTHING,
@@ -74,7 +74,7 @@ class FetchRequest:
     def address(self, part: SectionKind) -> SectionAddress:
         return SectionAddress(self.step, self.world_size, self.rank, part)
 
-    def is_in(self, header: SlotHeader) -> bool:
+    def matches_header(self, header: SlotHeader) -> bool:
         """Return whether a file with this header has at least the own part of the snapshot."""
         identity = (header.step, header.world_size, header.rank)
         return (
@@ -87,8 +87,9 @@ class FetchRequest:
 class SnapshotFetcher:
     """Completes slots and copies from their sources, until it is cancelled.
 
-    ``slot`` and ``copy`` return whether they needed a source. They raise StateError, OSError and
-    FetchCancelledError. Their threads call ``wrote`` with the bytes of each write.
+    ``complete_slot`` and ``complete_copy`` return whether they needed a source. They raise
+    StateError, OSError and FetchCancelledError. Their threads call ``wrote`` with the bytes of each
+    write.
     """
 
     def __init__(self, shm: Path, wrote: Callable[[int], None] = lambda count: None) -> None:
@@ -108,7 +109,7 @@ class SnapshotFetcher:
             with file.lock:  # wait for a write that is in progress
                 pass
 
-    def slot(self, wanted: FetchRequest, is_older: bool = False) -> bool:
+    def complete_slot(self, wanted: FetchRequest, is_older: bool = False) -> bool:
         """Complete the slot that has the wanted step, or else overwrite the least valuable one.
 
         ``is_older``: another slot has the rank's newest state, so this one must not look newer.
@@ -120,7 +121,7 @@ class SnapshotFetcher:
             """Sort first the wanted step, then incomplete slots, then newer steps, then by age."""
             header = headers[slot]
             return (
-                not wanted.is_in(header),
+                not wanted.matches_header(header),
                 header.complete,
                 header.step < wanted.step,
                 header.sequence,
@@ -133,7 +134,7 @@ class SnapshotFetcher:
         path = slot_path(self._shm, wanted.rank, min(headers, key=overwrite_order))
         return self._complete_file(path, wanted, sequence)
 
-    def copy(self, wanted: FetchRequest) -> bool:
+    def complete_copy(self, wanted: FetchRequest) -> bool:
         """Complete the snapshot as a copy, which lies outside the slots of this node's ranks."""
         path = copy_path(self._shm, wanted.rank, wanted.step)
         return self._complete_file(path, wanted, sequence=0)
@@ -160,7 +161,7 @@ class SnapshotFetcher:
         """Get the snapshot's header from a source, and mark it as being written."""
         address = wanted.address(SectionKind.OWN)
         header = self._try_sources(wanted.own, address, lambda source: source.header(address))
-        if not wanted.is_in(header):
+        if not wanted.matches_header(header):
             raise StateError(f"the header of rank {wanted.rank} was damaged during the transfer")
         return replace(header, state=WRITING, pinned=False, sequence=sequence)
 
@@ -183,7 +184,7 @@ class SnapshotFetcher:
         If it holds another snapshot, it is overwritten, and gets the number ``sequence``.
         """
         header = read_header(path) or NOTHING
-        if not wanted.is_in(header):
+        if not wanted.matches_header(header):
             header = self._fetch_header(wanted, sequence)
         if not header.complete:
             self._make_room(path, header.own_bytes if wanted.shared is None else header.end)
@@ -205,9 +206,9 @@ class SnapshotFetcher:
 
     def _complete_part(self, part: _PartInFile, sources: Sequence[SnapshotSource]) -> bool:
         """Verify a part, and fetch what is missing or damaged. Return whether any was fetched."""
-        if part.verify() or part.take_empty():
+        if part.verify() or part.write_if_empty():
             return False
-        self._try_sources(sources, part.address, part.take)
+        self._try_sources(sources, part.address, part.fetch_from)
         return True
 
     def _try_sources(
@@ -348,7 +349,7 @@ class _PartInFile:
         description = self._file.read(self._description_bytes, self._description_range.start)
         return self._accept_description(description) and not self._missing_blocks
 
-    def take_empty(self) -> bool:
+    def write_if_empty(self) -> bool:
         """If this is a shared part without content, write it and return True.
 
         It needs no source, and may have none: a rank that trains alone has no replica on another
@@ -364,7 +365,7 @@ class _PartInFile:
         self._file.write(text, self._description_range.start)
         return True
 
-    def take(self, source: SnapshotSource) -> None:
+    def fetch_from(self, source: SnapshotSource) -> None:
         """Fetch the missing description and blocks from ``source``.
 
         Raises StateError if something is still missing afterward, and whatever the source raises.
@@ -431,7 +432,9 @@ class _PartInFile:
 
         A random few are read too, so that damage to a block that never changes does not last.
         """
-        checksum_range = slice(offset // BLOCK * SUM, (offset // BLOCK + 1) * SUM)
+        checksum_range = slice(
+            offset // BLOCK * CHECKSUM_BYTES, (offset // BLOCK + 1) * CHECKSUM_BYTES
+        )
         if self._previous_description[checksum_range] != self._description_bytes[checksum_range]:
             return False
         return random.random() >= RECHECKED_SHARE or self._has_block(offset)

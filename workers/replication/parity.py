@@ -22,7 +22,7 @@ from pathlib import Path
 import xxhash
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.snapshot.formats.blocks import BLOCK, SUM
+from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES
 from keepstep.snapshot.formats.slots import COMPLETE, SectionKind, SlotHeader
 from keepstep.state.tree import StateError
 from workers.contract.agent_messages import ParityMember
@@ -118,7 +118,7 @@ class ParityWriter:
         for path, _, head in iter_parity_files(self._shm):
             if head and head.step > restored:
                 with contextlib.suppress(FileNotFoundError), path.open("r+b") as file:
-                    file.write(bytes(SUM))  # without its checksum, the head is invalid
+                    file.write(bytes(CHECKSUM_BYTES))  # without its checksum, the head is invalid
 
     def keep(self, steps: Collection[int]) -> None:
         """Never touch the parity of ``steps``. That of other steps may be reused."""
@@ -191,7 +191,8 @@ class ParityWriter:
                 fd = target.open()
                 stack.callback(os.close, fd)
                 old_head = read_parity_header(fd)
-                os.pwrite(fd, bytes(SUM), 0)  # the head is invalid until the file is complete
+                # The head is invalid until the file is complete.
+                os.pwrite(fd, bytes(CHECKSUM_BYTES), 0)
             header_by_stripe = {stream.stripe.number: stream.stripe.header for stream in streams}
             covered = tuple(header_by_stripe.get(number) for number in range(len(self._members)))
             write_count = old_head.writes + 1 if old_head else 0
@@ -307,13 +308,13 @@ def _find_unchanged_rows(
     ]
     if len(old_stripes) < len(old_head.stripes):  # a description is damaged
         return {}
-    row_sums = os.pread(fd, old_head.rows * SUM, old_head.sums.start)
+    row_sums = os.pread(fd, old_head.row_count * CHECKSUM_BYTES, old_head.checksum_range.start)
     unchanged = {}
-    for row in range(old_head.rows):
+    for row in range(old_head.row_count):
         old_block_sums = [stripe.checksum(row, description) for stripe, description in old_stripes]
         new_block_sums = [stream.stripe.checksum(row, stream.description) for stream in streams]
         if old_block_sums == new_block_sums:
-            unchanged[row] = row_sums[row * SUM : (row + 1) * SUM]
+            unchanged[row] = row_sums[row * CHECKSUM_BYTES : (row + 1) * CHECKSUM_BYTES]
     return unchanged
 
 
@@ -329,7 +330,7 @@ def _write_body(
     """
     rows = [  # each is as long as its longest block
         memory[row_offset(row) :][: max(stream.stripe.size(row) for stream in streams)]
-        for row in range(head.rows)
+        for row in range(head.row_count)
     ]
     row_sums = {}
     for row, checksum in unchanged.items():
@@ -356,9 +357,9 @@ def _write_body(
             row_sums[row] = xxhash.xxh3_64_digest(rows[row])
         else:  # the row is that one block, whose checksum we know
             row_sums[row] = longest.stripe.checksum(row, longest.description)
-    memory[head.sums] = b"".join(row_sums[row] for row in range(len(rows)))
+    memory[head.checksum_range] = b"".join(row_sums[row] for row in range(len(rows)))
     for stream in streams:
-        memory[head.description(stream.stripe)] = stream.description
+        memory[head.description_range(stream.stripe)] = stream.description
 
 
 def _build_damage_error(header: SlotHeader) -> DamagedStripeError:

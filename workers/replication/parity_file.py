@@ -21,7 +21,7 @@ import xxhash
 from pydantic import TypeAdapter
 
 from keepstep.protocol.node_files import NodeFiles
-from keepstep.snapshot.formats.blocks import BLOCK, SUM
+from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES
 from keepstep.snapshot.formats.slots import SlotHeader
 from keepstep.snapshot.writing.memory_reclaim import reclaim_memory
 from keepstep.snapshot.writing.slot_file import SPARE, padded_size
@@ -59,17 +59,19 @@ class ParityHeader:
         ]
 
     @property
-    def rows(self) -> int:
-        return max(stripe.rows for stripe in self.stripes)
+    def row_count(self) -> int:
+        return max(stripe.row_count for stripe in self.stripes)
 
     @property
-    def sums(self) -> slice:
+    def checksum_range(self) -> slice:
         """The position of the rows' checksums in the file."""
-        return slice(row_offset(self.rows), row_offset(self.rows) + self.rows * SUM)
+        return slice(
+            row_offset(self.row_count), row_offset(self.row_count) + self.row_count * CHECKSUM_BYTES
+        )
 
-    def description(self, stripe: ParityStripe) -> slice:
+    def description_range(self, stripe: ParityStripe) -> slice:
         """Return where in the file the description of the rank with this stripe is."""
-        start = self.sums.stop + sum(
+        start = self.checksum_range.stop + sum(
             other.header.own_text for other in self.stripes if other.number < stripe.number
         )
         return slice(start, start + stripe.header.own_text)
@@ -77,12 +79,12 @@ class ParityHeader:
     @property
     def end(self) -> int:
         """The number of bytes that the file needs."""
-        return int(self.description(self.stripes[-1]).stop)
+        return int(self.description_range(self.stripes[-1]).stop)
 
     def pack(self) -> bytes:
         """Return the first HEAD bytes of the file: a checksum, then this header as JSON."""
-        text = _HEAD_ADAPTER.dump_json(self).ljust(HEAD - SUM)
-        assert len(text) == HEAD - SUM
+        text = _HEAD_ADAPTER.dump_json(self).ljust(HEAD - CHECKSUM_BYTES)
+        assert len(text) == HEAD - CHECKSUM_BYTES
         return xxhash.xxh3_64_digest(text) + text
 
 
@@ -96,15 +98,15 @@ def row_offset(row: int) -> int:
 def read_parity_header(file: int) -> ParityHeader | None:
     """Return the file's header; None if the file is incomplete or the header is damaged."""
     data = os.pread(file, HEAD, 0)
-    if xxhash.xxh3_64_digest(data[SUM:]) != data[:SUM]:
+    if xxhash.xxh3_64_digest(data[CHECKSUM_BYTES:]) != data[:CHECKSUM_BYTES]:
         return None
-    head = _HEAD_ADAPTER.validate_json(data[SUM:])
+    head = _HEAD_ADAPTER.validate_json(data[CHECKSUM_BYTES:])
     return head if head.end <= os.fstat(file).st_size else None
 
 
 def read_description(file: int, head: ParityHeader, stripe: ParityStripe) -> bytes | None:
     """Return a covered rank's own description; None if it is damaged."""
-    text = os.pread(file, stripe.header.own_text, head.description(stripe).start)
+    text = os.pread(file, stripe.header.own_text, head.description_range(stripe).start)
     return text if xxhash.xxh3_64_intdigest(text) == stripe.header.own_xxh3 else None
 
 

@@ -196,7 +196,7 @@ def _find_row_spans(stripe: ParityStripe, start: int, stop: int) -> dict[int, ra
         row: range(
             max(0, start - stripe.start(row)), min(stripe.size(row), stop - stripe.start(row))
         )
-        for row in range(stripe.rows)
+        for row in range(stripe.row_count)
     }
     return {row: span for row, span in spans.items() if span}
 

@@ -133,7 +133,7 @@ def merge_responses(answers: Sequence[RoundResponse]) -> RoundResponse:
 class RoundState:
     """What the root remembers between requests. Times are monotonic seconds."""
 
-    call: RoundRequest
+    request: RoundRequest
     since: float = 0.0  # when it began to protect the agreed step
     misses: float = 0.0  # recent rounds without a common step
     problem: str | None = None  # why steps become safe without parity
@@ -152,8 +152,8 @@ class RoundState:
 
 def decide_round(root: RoundState, answer: RoundResponse, now: float) -> RoundState:
     """Return the root's state, with its next request, after all nodes have answered the last."""
-    verdict = root.call.verdict
-    is_protecting = root.call.attempt > 0
+    verdict = root.request.verdict
+    is_protecting = root.request.attempt > 0
     if is_protecting:
         return _decide_protecting(root, answer, now)
     if answer.waiting:
@@ -178,13 +178,13 @@ def _decide_protecting(root: RoundState, answer: RoundResponse, now: float) -> R
         return _mark_safe(replace(root, problem=None, pause_s=0.0), answer, protected=True)
     if answer.waiting and now - root.since <= PATIENCE_S:
         return root
-    if not answer.waiting and root.call.attempt < TRIES:
-        return _with_next_request(root, attempt=root.call.attempt + 1)
+    if not answer.waiting and root.request.attempt < TRIES:
+        return _with_next_request(root, attempt=root.request.attempt + 1)
     problem = answer.problem or (
         f"the parity of one step took more than {PATIENCE_S:.0f} s. "
         "Check the network between the nodes"
     )
-    verdict = root.call.verdict
+    verdict = root.request.verdict
     # If a snapshot is damaged, drop the step and collect a later one. Do so only once in a row, or
     # a bad slot would freeze the safe step.
     if answer.damaged and root.problem is None and verdict.agreed > verdict.safe:
@@ -207,8 +207,8 @@ def _mark_safe(root: RoundState, answer: RoundResponse, protected: bool) -> Roun
 
     ``protected`` says whether it has parity.
     """
-    step = root.call.verdict.agreed
-    is_restored_step = step == root.call.verdict.safe
+    step = root.request.verdict.agreed
+    is_restored_step = step == root.request.verdict.safe
     root = replace(root, misses=max(0.0, root.misses - FORGIVEN))
     next_step = step + 1 if is_restored_step else _choose_future_step(root, answer)
     verdict = RoundVerdict(safe=step, agreed=step, next=next_step)
@@ -220,10 +220,10 @@ def _choose_future_step(root: RoundState, answer: RoundResponse) -> int:
 
     The margin is 0 at first. From the second recent round without a common step on, it doubles.
     """
-    newest = max(answer.progress, root.call.verdict.next, root.call.verdict.agreed)
+    newest = max(answer.progress, root.request.verdict.next, root.request.verdict.agreed)
     margin = int(2**root.misses / 4)
     return newest + 1 + margin
 
 
 def _with_next_request(root: RoundState, **changes: Any) -> RoundState:
-    return replace(root, call=replace(root.call, number=root.call.number + 1, **changes))
+    return replace(root, request=replace(root.request, number=root.request.number + 1, **changes))

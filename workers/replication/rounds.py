@@ -100,7 +100,7 @@ class RoundRunner:
         self._get_finished_step = progress
         self._warn = warn
         self._files = RoundFiles(shm)
-        self.call: RoundRequest | None = None  # the newest request that this node has acted on
+        self.request: RoundRequest | None = None  # the newest request that this node has acted on
         self._oldest_usable_step = 0  # older pending steps do not count for that request
         self._changed = threading.Condition()
         # One answer at a time: a parent that has lost patience calls again on a new connection.
@@ -119,7 +119,7 @@ class RoundRunner:
         ):
             # The restored state is large, so the ranks must hold it until a newer step is safe.
             self._files.publish(
-                RoundState.first(position.generation, position.restored).call.verdict
+                RoundState.first(position.generation, position.restored).request.verdict
             )
             self._files.ring()  # begin the rounds now, because that step may lack parity
         start_thread(self._listen_to_bell)
@@ -144,7 +144,7 @@ class RoundRunner:
         node.
         """
         with self._changed:
-            step = self.call.verdict.agreed if self.call else 0
+            step = self.request.verdict.agreed if self.request else 0
             self._held_steps.append(step)
         try:
             yield step
@@ -156,7 +156,7 @@ class RoundRunner:
     def list_files(self) -> list[Path]:
         """Return the files that must exist."""
         files = NodeFiles(self._shm)
-        return [files.bell(), files.verdict()] if self.call else [files.bell()]
+        return [files.bell(), files.verdict()] if self.request else [files.bell()]
 
     def recreate_files(self) -> None:
         """Recreate the verdict and the bell after a cleaner has removed them. Raises OSError.
@@ -164,8 +164,8 @@ class RoundRunner:
         The next round writes new parity.
         """
         with self._changed:
-            if self.call:
-                self._files.publish(self.call.verdict)
+            if self.request:
+                self._files.publish(self.request.verdict)
             if not self._files.has_bell:
                 with (
                     closing_fd(self._files.install_bell()) as new_bell,
@@ -191,7 +191,7 @@ class RoundRunner:
     def _ask_parent(self) -> None:
         """Keep asking the parent to begin the rounds, until the first request arrives."""
         assert self._position.parent is not None
-        while self.call is None and not self._ended.is_set():
+        while self.request is None and not self._ended.is_set():
             with (
                 contextlib.suppress(ConnectionError),
                 contextlib.closing(PeerChannel.open(self._position.parent, SILENCE_S)) as channel,
@@ -214,7 +214,7 @@ class RoundRunner:
         given_warnings = set[str]()
         while not self._ended.is_set():
             try:
-                answer = self.answer(state.call)
+                answer = self.answer(state.request)
             except StateError as error:
                 if time.monotonic() - answered_at > STUCK_S and STUCK not in given_warnings:
                     given_warnings.add(STUCK)
@@ -235,7 +235,7 @@ class RoundRunner:
         Raises StateError if one of them gives none.
         """
         with self._answering:
-            is_superseded = self.call is not None and call.number < self.call.number
+            is_superseded = self.request is not None and call.number < self.request.number
             if call.generation != self._position.generation or is_superseded:
                 raise StateError(
                     f"call {call.number} of generation {call.generation} is out of date"
@@ -258,7 +258,7 @@ class RoundRunner:
 
     def _await_own_answer(self, call: RoundRequest) -> RoundResponse:
         """Act on a request, and return this node's answer once it has one, or after HOLD_S."""
-        if call != self.call:
+        if call != self.request:
             self._apply_request(call)
         with self._changed:
             self._changed.wait_for(
@@ -279,7 +279,7 @@ class RoundRunner:
         with self._changed:
             self._refuse_if_ended()
             self._files.publish(call.verdict)
-            previous_verdict = self.call.verdict if self.call else None
+            previous_verdict = self.request.verdict if self.request else None
             self._oldest_usable_step = oldest_usable_step(
                 previous_verdict, call.verdict, self._get_finished_step()
             )
@@ -291,7 +291,7 @@ class RoundRunner:
                 elif write is None or (write.done() and write.exception()):  # first try, or a retry
                     self._parity_write = start_thread(self._write_parity, self._parity, call)
                     self._parity_write.add_done_callback(self._wake)
-            self.call = call
+            self.request = call
 
     def _write_parity(self, parity: ParityWriter, call: RoundRequest) -> None:
         """Write the parity of the agreed step, after a pause if this is a retry."""

@@ -13,7 +13,7 @@ import threading
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from keepstep.snapshot.formats.blocks import BLOCK, SUM
+from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES
 from keepstep.snapshot.formats.slots import SectionKind, SlotHeader
 from workers.replication.channel import PeerChannel
 from workers.replication.peer_server import PeerServer
@@ -39,7 +39,7 @@ class ParityStripe:
         )
 
     @property
-    def rows(self) -> int:
+    def row_count(self) -> int:
         """The number of blocks in this stripe."""
         return len(range(self.start(0), self.header.own_arrays, self.count * BLOCK))
 
@@ -56,8 +56,8 @@ class ParityStripe:
 
         The snapshot's ``description`` begins with the checksums of all blocks.
         """
-        offset = self.start(row) // BLOCK * SUM
-        return description[offset : offset + SUM] if self.size(row) else b""
+        offset = self.start(row) // BLOCK * CHECKSUM_BYTES
+        return description[offset : offset + CHECKSUM_BYTES] if self.size(row) else b""
 
 
 @dataclass(frozen=True)

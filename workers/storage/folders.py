@@ -273,9 +273,8 @@ class LocalFolder:
                 os.replace(part_name, name, src_dir_fd=folder, dst_dir_fd=folder)
                 sync_folder(descriptor_path(folder))
         except OSError as error:
-            why_full = _explain_full_disk(
-                self._path, error
-            )  # while the partial file still takes its space
+            # While the partial file still takes its space.
+            why_full = _explain_full_disk(self._path, error)
             with contextlib.suppress(OSError):
                 self.remove(part_name)
             if why_full is not None:

@@ -121,11 +121,11 @@ class BoundedExecutor:
             raise
 
     @property
-    def hang(self) -> bool:
+    def has_hanging_calls(self) -> bool:
         """Whether a call that ``make`` gave up has not returned yet."""
         return bool(self._list_hanging_calls())
 
-    async def settled(self) -> None:
+    async def wait_for_hanging_calls(self) -> None:
         """Wait until all calls that ``make`` gave up have returned."""
         while hanging := self._list_hanging_calls():
             await asyncio.gather(*map(asyncio.wrap_future, hanging), return_exceptions=True)

@@ -76,11 +76,11 @@ def _open_without_links(path: Path) -> int:
 
 @dataclass
 class _WalkLevel:
-    """A folder on the way down. ``waiting``: the names in it that the walk has not visited."""
+    """A folder on the way down. ``unvisited``: the names in it that the walk has not visited."""
 
     name: str
     info: os.stat_result
-    waiting: list[str]
+    unvisited: list[str]
 
 
 def walk_bottom_up(
@@ -95,15 +95,15 @@ def walk_bottom_up(
     mount = mount_id(top)
     levels = [_WalkLevel("", os.fstat(top), list_names(descriptor_path(top)))]
     with closing_fd(os.dup(top)) as current:
-        while levels[-1].waiting or len(levels) > 1:
-            if not levels[-1].waiting:
+        while levels[-1].unvisited or len(levels) > 1:
+            if not levels[-1].unvisited:
                 finished = levels.pop()
                 has_moved_up = _try_enter(current, "..", mount)
                 if not (has_moved_up and os.path.samestat(os.fstat(current), levels[-1].info)):
                     raise OSError(f"the folder {finished.name!r} was moved meanwhile")
                 yield current, finished.name
                 continue
-            name = levels[-1].waiting.pop()
+            name = levels[-1].unvisited.pop()
             if _try_enter(current, name, mount):
                 levels.append(
                     _WalkLevel(name, os.fstat(current), list_names(descriptor_path(current)))

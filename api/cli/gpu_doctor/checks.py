@@ -10,19 +10,19 @@ from keepstep.schemas import Incident
 
 MIB = 1 << 20
 GIB = 1 << 30
-HANG_S = 60  # the jobs' limit for a hang without proof
+HANG_LIMIT_S = 60  # the jobs' limit for a hang without proof
 MAX_LOST_STEPS = 1
 EXCERPT_LINES = 40
 # Each job, named after its fault -> the class and the cause of its incident.
-EXPECTED = {
+EXPECTED_INCIDENTS = {
     "kill": ("infrastructure", "signal"),
     "hang": ("infrastructure", "hang"),
     "assert": ("user_error", "exception"),
 }
-REPORT = "send this report to KeepStep's maintainers"
-NO_PROOF = (
+REPORT_REMEDY = "send this report to KeepStep's maintainers"
+NO_PROOF_REMEDY = (
     "let processes read each other's memory (in a container: --cap-add SYS_PTRACE). "
-    f"If they already can, {REPORT}"
+    f"If they already can, {REPORT_REMEDY}"
 )
 
 
@@ -69,13 +69,13 @@ class DoctorJobResult:
     warnings: Sequence[str] = ()
     log: str = ""
 
-    def values(self, name: str) -> list[Any]:
+    def values_by_rank(self, name: str) -> list[Any]:
         """Return the value of each rank, or nothing if a rank has not reported it."""
         return (
             [rank[name] for rank in self.ranks] if all(name in rank for rank in self.ranks) else []
         )
 
-    def failure(self, name: str, detail: str, remedy: str = REPORT) -> AcceptanceCheck:
+    def failed_check(self, name: str, detail: str, remedy: str = REPORT_REMEDY) -> AcceptanceCheck:
         """Return a failed check, with excerpts of this job's first incidents and of its log."""
         lines = []
         for incident in self.incidents[:2]:
@@ -159,17 +159,17 @@ def judge_training(job: DoctorJobResult, gpus: Sequence[str]) -> Iterator[Accept
 
 def _judge_final_weights(job: DoctorJobResult, gpu_count: int) -> AcceptanceCheck:
     """Check that the job needed no restart, and that all ranks have equal, finite weights."""
-    weights = job.values("weights")
+    weights = job.values_by_rank("weights")
     remedy = "read the log excerpt. For errors of NCCL, run this again with NCCL_DEBUG=INFO"
     if job.problem:
-        return job.failure("training", job.problem, remedy)
+        return job.failed_check("training", job.problem, remedy)
     if job.incidents:
-        return job.failure("training", "it needed a restart", remedy)
+        return job.failed_check("training", "it needed a restart", remedy)
     if not weights:
-        return job.failure("training", "a rank reported no weights", remedy)
-    if len(set(weights)) > 1 or not all(job.values("finite")):
+        return job.failed_check("training", "a rank reported no weights", remedy)
+    if len(set(weights)) > 1 or not all(job.values_by_rank("finite")):
         detail = "the weights differ between ranks, or are not finite"
-        return job.failure(
+        return job.failed_check(
             "training", detail, "test the GPUs and their links, for example with `dcgmi diag -r 3`"
         )
     detail = f"DDP with dropout on {_format_count(gpu_count, 'GPU')} ends with weights {weights[0]}"
@@ -178,11 +178,11 @@ def _judge_final_weights(job: DoctorJobResult, gpu_count: int) -> AcceptanceChec
 
 def _judge_gpu_assignment(job: DoctorJobResult, gpus: Sequence[str]) -> AcceptanceCheck:
     """Check that the ranks used exactly the GPUs that the job was given."""
-    used_gpus = job.values("gpu")
+    used_gpus = job.values_by_rank("gpu")
     if not used_gpus:
         return AcceptanceCheck("own GPU", "skipped", "not every rank has started")
     if set(used_gpus) != set(gpus):
-        return job.failure(
+        return job.failed_check(
             "own GPU",
             f"the ranks use {', '.join(gpu or 'the CPU' for gpu in used_gpus)} instead of GPU "
             f"{', '.join(gpus)}",
@@ -194,8 +194,10 @@ def _judge_gpu_assignment(job: DoctorJobResult, gpus: Sequence[str]) -> Acceptan
 def _judge_snapshot(job: DoctorJobResult) -> AcceptanceCheck:
     """Check that snapshots caused no warning, and report how long one stalls training."""
     if job.warnings:
-        return job.failure("snapshot", job.warnings[0], f"follow that warning, or {REPORT}")
-    stalls_s = job.values("stall_s")
+        return job.failed_check(
+            "snapshot", job.warnings[0], f"follow that warning, or {REPORT_REMEDY}"
+        )
+    stalls_s = job.values_by_rank("stall_s")
     if not stalls_s:
         return AcceptanceCheck("snapshot", "skipped", "training did not finish")
     stall_s = max(stalls_s)
@@ -222,10 +224,10 @@ def judge_fault(
 def _judge_verdict(fault: str, job: DoctorJobResult) -> AcceptanceCheck:
     """Check that KeepStep noticed the fault, named its cause, and blamed the right rank."""
     name = f"{fault}: verdict"
-    expected_class, expected_cause = EXPECTED[fault]
+    expected_class, expected_cause = EXPECTED_INCIDENTS[fault]
     victim_rank = len(job.ranks) - 1
     if not job.incidents:
-        return job.failure(name, f"no incident: {job.problem or 'the job succeeded'}")
+        return job.failed_check(name, f"no incident: {job.problem or 'the job succeeded'}")
     incident = job.incidents[0]
     verdict = f"{incident['class']}, {incident['cause']}, rank {incident['blamed_rank']}"
     if (incident["class"], incident["cause"], incident["blamed_rank"]) != (
@@ -233,19 +235,21 @@ def _judge_verdict(fault: str, job: DoctorJobResult) -> AcceptanceCheck:
         expected_cause,
         victim_rank,
     ):
-        return job.failure(
+        return job.failed_check(
             name, f"{verdict} instead of {expected_class}, {expected_cause}, rank {victim_rank}"
         )
     # The fault comes halfway through training. The script asserts by itself; drills do the rest.
     expected_drill = None if fault == "assert" else fault
     if "halfway" not in job.ranks[victim_rank] or incident["drill"] != expected_drill:
-        return job.failure(name, f"{verdict}, but the test did not cause this failure")
+        return job.failed_check(name, f"{verdict}, but the test did not cause this failure")
     if fault == "assert":
         return AcceptanceCheck(name, "pass", f"{verdict}, after step {incident['last_step']}")
-    detect_s = incident["phases_ms"].get("detect", HANG_S * 1000) / 1000
-    if fault == "hang" and detect_s >= HANG_S:
-        return job.failure(
-            name, f"{verdict}, but only the time limit of {HANG_S} s ended the hang", NO_PROOF
+    detect_s = incident["phases_ms"].get("detect", HANG_LIMIT_S * 1000) / 1000
+    if fault == "hang" and detect_s >= HANG_LIMIT_S:
+        return job.failed_check(
+            name,
+            f"{verdict}, but only the time limit of {HANG_LIMIT_S} s ended the hang",
+            NO_PROOF_REMEDY,
         )
     return AcceptanceCheck(
         name,
@@ -263,13 +267,13 @@ def _judge_recovery(name: str, job: DoctorJobResult) -> AcceptanceCheck:
     recovery_s = incident["recovery_seconds"]
     lost_steps = incident["lost_steps"]
     if job.problem or recovery_s is None or lost_steps is None or len(job.incidents) > 1:
-        return job.failure(name, job.problem or "training did not continue after one restart")
+        return job.failed_check(name, job.problem or "training did not continue after one restart")
     summary = f"{_format_count(lost_steps, 'step')} lost, state from {incident['restored_from']}"
     if lost_steps > MAX_LOST_STEPS or incident["restored_from"] != "memory":
-        return job.failure(
+        return job.failed_check(
             name,
             f"{summary}; expected at most {MAX_LOST_STEPS}, from memory",
-            f"check the room in /dev/shm, or {REPORT}",
+            f"check the room in /dev/shm, or {REPORT_REMEDY}",
         )
     phases = ", ".join(f"{phase} {ms / 1000:.2f}" for phase, ms in incident["phases_ms"].items())
     return AcceptanceCheck(
@@ -284,8 +288,8 @@ def _judge_weights(
     name: str, job: DoctorJobResult, undisturbed: DoctorJobResult
 ) -> AcceptanceCheck:
     """Check that the job with the fault ended with the same weights as the undisturbed job."""
-    actual = job.values("weights")
-    expected = undisturbed.values("weights")
+    actual = job.values_by_rank("weights")
+    expected = undisturbed.values_by_rank("weights")
     if not (actual and expected and job.incidents):
         return AcceptanceCheck(
             name, "skipped", "this needs a finished run with the fault, and one without"
@@ -293,15 +297,15 @@ def _judge_weights(
     if actual == expected:
         return AcceptanceCheck(name, "pass", f"{actual[0]}, equal to the undisturbed run")
     # Each rank also reports its weights halfway, just before the fault.
-    if job.values("halfway") != undisturbed.values("halfway"):
+    if job.values_by_rank("halfway") != undisturbed.values_by_rank("halfway"):
         remedy = (
             "these GPUs do not repeat their own results. Run this again with NCCL_ALGO=Ring. "
             "If that does not help, test the GPUs"
         )
-        return job.failure(
+        return job.failed_check(
             name, "they differed from the undisturbed run even before the fault", remedy
         )
-    return job.failure(
+    return job.failed_check(
         name,
         f"{', '.join(dict.fromkeys(actual))} instead of {expected[0]}, "
         "although they were equal before the fault",

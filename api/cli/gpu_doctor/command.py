@@ -15,7 +15,7 @@ from pathlib import Path
 
 from api.cli.gpu_doctor import machine
 from api.cli.gpu_doctor.checks import (
-    EXPECTED,
+    EXPECTED_INCIDENTS,
     AcceptanceCheck,
     DetectedGpu,
     choose_state_bytes,
@@ -92,8 +92,9 @@ def _run_checks(
                 client, build_job_spec("undisturbed", len(gpus), state_bytes, visibility_variable)
             )
             checks += judge_training(undisturbed, gpu_ids)
-            for fault in EXPECTED:
-                if undisturbed.values("halfway"):  # a job must get that far to meet its fault
+            for fault in EXPECTED_INCIDENTS:
+                # A job must get that far to meet its fault.
+                if undisturbed.values_by_rank("halfway"):
                     progress(f"training with the fault {fault} ...")
                     spec = build_job_spec(fault, len(gpus), state_bytes, visibility_variable)
                     checks += judge_fault(fault, run_job(client, spec), undisturbed)

@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from api.cli.gpu_doctor.checks import EXPECTED, HANG_S, DoctorJobResult
+from api.cli.gpu_doctor.checks import EXPECTED_INCIDENTS, HANG_LIMIT_S, DoctorJobResult
 from keepstep.client.client import FINAL, Client
 from keepstep.client.errors import ClientError
 from keepstep.reasons import EventReason
@@ -24,9 +24,12 @@ REPORT_LINE = re.compile(r"^\[rank (\d+)\] .*doctor=(\{.*?\}).*\n?", re.MULTILIN
 def build_job_spec(
     fault: str, gpus: int, state_bytes: int, visibility_variable: str
 ) -> dict[str, Any]:
-    """Return the spec of a test job. ``fault``: a key of ``EXPECTED``, or "undisturbed"."""
+    """Return the spec of a test job.
+
+    ``fault`` is a key of ``EXPECTED_INCIDENTS``, or "undisturbed".
+    """
     # The undisturbed job measures how long a snapshot takes, so it never copies in the background.
-    snapshot_env = {} if fault in EXPECTED else {"KEEPSTEP_BACKGROUND_MB": "never"}
+    snapshot_env = {} if fault in EXPECTED_INCIDENTS else {"KEEPSTEP_BACKGROUND_MB": "never"}
     return {
         "name": fault,
         "framework": "pytorch",
@@ -38,7 +41,7 @@ def build_job_spec(
         "resources": {"gpus_per_node": gpus, "processes_per_node": gpus, "memory_gb": 0.1},
         "checkpoint": {"every_steps": None, "snapshot_every_steps": 1},
         "restart": {"max_infrastructure": 1, "max_user_errors": 0},
-        "timeouts": {"hang_s": HANG_S, "start_s": JOB_LIMIT_S // 2},
+        "timeouts": {"hang_s": HANG_LIMIT_S, "start_s": JOB_LIMIT_S // 2},
     }
 
 

@@ -23,7 +23,7 @@ def replace_membership(
     If a check fails, it continues as before. Raises as ``join_client.request_membership``.
     """
     # An expired token must not interrupt jobs.
-    PinnedServer(url, token).ask(messages.FACTS, None, messages.ServerFacts)
+    PinnedServer(url, token).post(messages.FACTS, None, messages.ServerFacts)
     systemd.stop_unit(units.NODE, say)
     try:
         say("checking this machine ...")

@@ -94,7 +94,7 @@ async def read_curves(
     async def read_in_pool(read: Callable[[JobCurve], JobCurve], curve: JobCurve) -> JobCurve:
         try:
             pool = threads.get_metrics_pool(curve.job.spec.checkpoint.storage)
-            return await pool.within(WAIT_S, lambda: read(curve))
+            return await pool.run_within(WAIT_S, lambda: read(curve))
         except Unavailable as error:
             return curve._replace(problem=str(error))
 

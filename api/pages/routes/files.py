@@ -20,9 +20,9 @@ async def files_page(
 ) -> Response:
     def render() -> Response:
         job = here.service.job(ref)
-        rows, next_cursor = paginate(here.files_of(job).below(), PAGE, cursor)
+        rows, next_cursor = paginate(here.files_of(job).list_files_below(), PAGE, cursor)
         return rendering.render_page(
             request, "job/list.html", job=job, kind="files", rows=rows, following=next_cursor
         )
 
-    return await STORAGE.ask(render)
+    return await STORAGE.run_with_timeout(render)

@@ -92,7 +92,9 @@ async def job_page(
         read = partial(_read_curve, here.metrics_of(job), metric, since)
         wait_s = POLL_WAIT_S if rendering.is_poll(request) else FIRST_WAIT_S
         try:
-            curve = await threads.get_metrics_pool(job.spec.checkpoint.storage).within(wait_s, read)
+            curve = await threads.get_metrics_pool(job.spec.checkpoint.storage).run_within(
+                wait_s, read
+            )
         except Unavailable as error:
             curve = TimelineCurve(problem=str(error))
     outputs = await _list_outputs(here, job)
@@ -125,8 +127,8 @@ def _render_experiment(
 async def _list_outputs(use_cases: UseCases, job: Job) -> list[JobFileEntry]:
     if job.spec.outputs and job.state is JobState.SUCCEEDED:
         with suppress(Unavailable, RefusedError):  # the list of all files shows the error
-            return await threads.get_metrics_pool(job.spec.checkpoint.storage).within(
-                POLL_WAIT_S, lambda: use_cases.files_of(job).below("outputs")
+            return await threads.get_metrics_pool(job.spec.checkpoint.storage).run_within(
+                POLL_WAIT_S, lambda: use_cases.files_of(job).list_files_below("outputs")
             )
     return []
 

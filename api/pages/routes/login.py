@@ -96,7 +96,7 @@ async def to_provider(request: Request, next: str = HOME) -> Response:
     provider = _require_provider(request)
     request.session["next"] = choose_redirect_path(next)
     async with provider.slot():
-        return await provider.begin(request)
+        return await provider.redirect_to_provider(request)
 
 
 @public.get(f"{auth.SINGLE_SIGN_ON}/callback")
@@ -107,8 +107,10 @@ async def from_provider(request: Request) -> Response:
     next_path = request.session.pop("next", HOME)
     try:
         async with provider.slot():
-            email = await provider.email(request)
-        principal = await credentials.LOOKUPS.ask(verifier.users.sign_in, email, SINGLE_SIGN_ON_S)
+            email = await provider.fetch_verified_email(request)
+        principal = await credentials.LOOKUPS.run_with_timeout(
+            verifier.users.sign_in, email, SINGLE_SIGN_ON_S
+        )
         if principal is None:
             raise single_sign_on.SignInError(
                 f"KeepStep has no user {email[:200]}; ask an admin to add you"
@@ -163,7 +165,7 @@ async def _start_session(
     current_session = None
     # The first admin can sign in without the database, to see what is wrong.
     with suppress(Unavailable):
-        current_session = await verifier.sessions.active(request)
+        current_session = await verifier.sessions.read_active(request)
         await verifier.record_login(request, principal, login_method)
     return _with_cookie(
         request,

@@ -17,7 +17,7 @@ from api.pages.views import nodes
 from api.pages.views.gpu_chart import build_gpu_chart
 from api.rest.dependencies import CursorParam, ServerContext
 from api.rest.routes.nodes import NodeRefParam, NodeRequest
-from api.rest.serializers.nodes import HISTORY
+from api.rest.serializers.nodes import MAX_HISTORY_EVENTS
 from orchestrator.core.model.entities import Wish
 from orchestrator.core.nodes.records import DAY, NodeRecord
 from orchestrator.core.spec.errors import InvalidSpecError
@@ -71,7 +71,7 @@ def node_page(request: Request, here: ServerContext, name: NodeRefParam) -> Resp
         job_names=here.queries.job_names(view.jobs),
         gpu_chart=build_gpu_chart(here.nodes.gpu_history(view.record.name), now - DAY, now),
         actions=nodes.list_node_actions(view.record),
-        history=here.nodes.history(view.record.name, HISTORY),
+        history=here.nodes.history(view.record.name, MAX_HISTORY_EVENTS),
         cluster_problem=here.status.cluster_problem(),
     )
 
@@ -144,7 +144,7 @@ def _read_actor_and_reason(use_cases: UseCases, form: CheckedForm) -> tuple[Node
     except InvalidSpecError as error:
         first = error.problems[0]
         raise RefusedError("invalid_input", first.message, first.field) from error
-    return node_request.signed(use_cases), node_request.reason
+    return node_request.node_service_for(use_cases), node_request.reason
 
 
 def _render_confirmation(

@@ -108,13 +108,15 @@ async def _handle_stage(
             spec_form.parse_spec, draft.spec, draft.bundle, parent.spec if parent else None
         )
         if spec.bundle is not None:
-            is_stored = await threads.BUNDLES.ask(use_cases.bundles.renew, spec.bundle)
+            is_stored = await threads.BUNDLES.run_with_timeout(use_cases.bundles.renew, spec.bundle)
             if not is_stored:
                 raise InvalidSpecError(
                     FieldError("bundle", "the server does not have this code; choose a zip")
                 )
         if draft.stage == "review":
-            return await THREADS.ask(_render_review, use_cases, request, parent, draft, spec)
+            return await THREADS.run_with_timeout(
+                _render_review, use_cases, request, parent, draft, spec
+            )
         job = await THREADS.run(_start_job, use_cases, parent, draft, spec)
         return redirect(f"/jobs/{job.id}")
     except (

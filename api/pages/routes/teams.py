@@ -97,5 +97,5 @@ async def audit_export(
 
     headers = {"Content-Disposition": 'attachment; filename="audit.jsonl"'}
     return StreamingResponse(
-        _EXPORTS.each(lines()), media_type="application/jsonl", headers=headers
+        _EXPORTS.iterate(lines()), media_type="application/jsonl", headers=headers
     )

@@ -9,7 +9,7 @@ from fastapi import APIRouter, Query
 from api.http import threads
 from api.http.pagination import Page
 from api.rest.dependencies import CursorParam, LimitParam, ServerContext
-from api.rest.routes.costs import HOUR, parse_time_param
+from api.rest.routes.costs import HOUR_HELP, parse_time_param
 from api.rest.serializers.accounts import serialize_audit_entry
 from keepstep import schemas
 
@@ -31,7 +31,7 @@ def audit(
     target: AuditFilterParam = "",
     project: AuditFilterParam = "",
     since: Annotated[
-        str | None, Query(alias="from", description=f"Only entries from this time on. {HOUR}")
+        str | None, Query(alias="from", description=f"Only entries from this time on. {HOUR_HELP}")
     ] = None,
     limit: LimitParam = 50,
     cursor: CursorParam = None,

@@ -53,10 +53,10 @@ async def put(here: ServerContext, request: Request, sha256: Sha256Param) -> Bun
     with tempfile.NamedTemporaryFile(prefix="keepstep-bundle-") as file:
         await _receive(request, file)
         await asyncio.to_thread(file.flush)
-        await threads.UPLOADS.within(
+        await threads.UPLOADS.run_within(
             STORE_S, partial(_store, here, sha256, pathlib.Path(file.name))
         )
-    await threads.BUNDLES.ask(here.ownership.sent, sha256)
+    await threads.BUNDLES.run_with_timeout(here.ownership.record_content_sent, sha256)
     return BundleOut(bundle=sha256)
 
 
@@ -84,7 +84,7 @@ async def head(here: ServerContext, sha256: Sha256Param) -> Response:
 
     KeepStep then keeps it long enough for you to submit a job.
     """
-    if not await threads.BUNDLES.ask(
+    if not await threads.BUNDLES.run_with_timeout(
         lambda: here.ownership.may_use(sha256) and here.bundles.renew(sha256)
     ):
         raise HttpError(

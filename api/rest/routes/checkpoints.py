@@ -133,7 +133,7 @@ async def download(
 
     If the checkpoint is damaged, the download ends early, before `Content-Length` bytes.
     """
-    record, archive = await threads.DOWNLOADS.ask(
+    record, archive = await threads.DOWNLOADS.run_with_timeout(
         lambda: here.checkpoints.checkpoint_archive(*_resolve_job_and_step(here, ref, step))
     )
     reserve_memory(request, archive.memory)
@@ -143,5 +143,5 @@ async def download(
         "Content-Disposition": f'attachment; filename="{name}"',
     }
     return GuardedStreamResponse(
-        threads.DOWNLOADS.each(archive.chunks), media_type="application/x-tar", headers=headers
+        threads.DOWNLOADS.iterate(archive.chunks), media_type="application/x-tar", headers=headers
     )

@@ -21,7 +21,7 @@ from keepstep import schemas
 from orchestrator.core.ledger.prices import parse_full_hour
 
 router = APIRouter(tags=["costs"], route_class=threads.PooledRoute)
-HOUR = "A date or a full hour in UTC, such as `2026-03-01` or `2026-03-01T14:00Z`."
+HOUR_HELP = "A date or a full hour in UTC, such as `2026-03-01` or `2026-03-01T14:00Z`."
 
 
 @router.get(
@@ -42,10 +42,10 @@ def ledger(here: ServerContext, ref: JobRefParam) -> schemas.Ledger:
 def usage(
     here: ServerContext,
     since: Annotated[
-        str | None, Query(alias="from", description=f"Start of the time to sum up. {HOUR}")
+        str | None, Query(alias="from", description=f"Start of the time to sum up. {HOUR_HELP}")
     ] = None,
     until: Annotated[
-        str | None, Query(alias="to", description=f"Its end, which is not included. {HOUR}")
+        str | None, Query(alias="to", description=f"Its end, which is not included. {HOUR_HELP}")
     ] = None,
     group_by: Annotated[
         str, Query(description="`job`, `day`, `project`, `user` or `label:NAME`.")

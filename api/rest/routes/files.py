@@ -79,10 +79,10 @@ async def files(
     last_listed_path = _decode_cursor(cursor)
 
     def list_remaining_files() -> list[JobFileEntry]:
-        all_files = here.files_of(here.service.job(ref)).below(path)
+        all_files = here.files_of(here.service.job(ref)).list_files_below(path)
         return [file for file in all_files if file.path > last_listed_path]
 
-    remaining = await STORAGE.ask(list_remaining_files)
+    remaining = await STORAGE.run_with_timeout(list_remaining_files)
     items = [
         schemas.File(path=file.path, bytes=file.bytes, xxh3=file.xxh3) for file in remaining[:limit]
     ]
@@ -110,10 +110,10 @@ def _decode_cursor(cursor: str | None) -> str:
 @router.get("/checksum", summary="Get the checksum of a file")
 async def checksum(here: ServerContext, ref: JobRefParam, path: FilePath) -> schemas.File:
     """Reads the whole file if the list has no `xxh3` for it, which may take minutes."""
-    source, file = await STORAGE.ask(_find_checked_file, here, ref, path)
+    source, file = await STORAGE.run_with_timeout(_find_checked_file, here, ref, path)
     digest = xxhash.xxh3_64()
     if file.xxh3 is None:
-        async for chunk in threads.DOWNLOADS.each(source.read(file, 0, file.bytes)):
+        async for chunk in threads.DOWNLOADS.iterate(source.read(file, 0, file.bytes)):
             digest.update(chunk)
     return schemas.File(path=file.path, bytes=file.bytes, xxh3=file.xxh3 or digest.hexdigest())
 
@@ -154,19 +154,21 @@ async def download_file(
     """
     path = path.removesuffix("/")
     name = path.rpartition("/")[2]
-    source = await STORAGE.ask(lambda: here.files_of(here.service.job(ref)))
-    entries = await STORAGE.ask(source.find, path)
+    source = await STORAGE.run_with_timeout(lambda: here.files_of(here.service.job(ref)))
+    entries = await STORAGE.run_with_timeout(source.find, path)
     file = entries[0]
     is_folder = file.path != path
     if is_folder:
-        archive = await STORAGE.ask(source.pack_folder, path, entries, here.clock.now())
+        archive = await STORAGE.run_with_timeout(
+            source.pack_folder, path, entries, here.clock.now()
+        )
         reserve_memory(request, archive.memory)
         headers = {
             "Content-Length": str(archive.size),
             "Content-Disposition": _content_disposition(f"{name}.tar"),
         }
-        return GuardedStreamResponse(threads.DOWNLOADS.each(archive.chunks), 200, headers, TAR)
-    await STORAGE.ask(source.check, file)
+        return GuardedStreamResponse(threads.DOWNLOADS.iterate(archive.chunks), 200, headers, TAR)
+    await STORAGE.run_with_timeout(source.check, file)
     return _build_file_response(source, file, name, range_header=wanted, if_range=if_range)
 
 
@@ -190,7 +192,7 @@ def _build_file_response(
     if byte_range:
         headers["Content-Range"] = f"bytes {start}-{end - 1}/{file.bytes}"
     return GuardedStreamResponse(
-        threads.DOWNLOADS.each(source.read(file, start, end, verify=not byte_range)),
+        threads.DOWNLOADS.iterate(source.read(file, start, end, verify=not byte_range)),
         206 if byte_range else 200,
         headers,
         BINARY,

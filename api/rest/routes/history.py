@@ -9,7 +9,7 @@ from fastapi import APIRouter, Header, Query
 from api.http import streaming, threads
 from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
-from api.http.streaming import EVENTS, GuardedStreamResponse
+from api.http.streaming import EVENT_STREAM_TYPE, GuardedStreamResponse
 from api.rest import event_stream
 from api.rest.dependencies import (
     CursorParam,
@@ -99,7 +99,7 @@ def incident(
     responses={
         200: {
             "description": "A page. With `Accept: text/event-stream`, the events `event` and `end`",
-            "content": {EVENTS: {}},
+            "content": {EVENT_STREAM_TYPE: {}},
         }
     },
 )
@@ -128,7 +128,7 @@ async def events(
     and `cursor`.
     """
     job = await threads.STREAMS.run(here.service.job, ref)
-    if EVENTS in accept:
+    if EVENT_STREAM_TYPE in accept:
         return streaming.sse_response(
             event_stream.stream_job_events(here, job.id, last_event_id or 0)
         )

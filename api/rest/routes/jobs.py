@@ -187,7 +187,7 @@ async def _keep_bundle(use_cases: UseCases, sha256: object) -> None:
     Uses separate threads, because storage may hang.
     """
     if isinstance(sha256, str):
-        await threads.BUNDLES.ask(use_cases.bundles.renew, sha256)
+        await threads.BUNDLES.run_with_timeout(use_cases.bundles.renew, sha256)
 
 
 async def _keep_retry_bundle(
@@ -431,7 +431,7 @@ def change(
     If its old limit has suspended it,
     it resumes by itself. Returns 409 if it has ended, or has spent the new limit too.
     """
-    changed = here.service.one(ref)
+    changed = here.service.find_unambiguous(ref)
     if asked.set:
         changed = here.service.change(changed.id, asked.set)
     if "max_cost" in asked.model_fields_set:

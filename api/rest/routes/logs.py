@@ -8,7 +8,7 @@ from fastapi import APIRouter, Header, Query
 
 from api.http import streaming, threads
 from api.http.errors import HttpError, error_responses, validation_error
-from api.http.streaming import EVENTS, GuardedStreamResponse
+from api.http.streaming import EVENT_STREAM_TYPE, GuardedStreamResponse
 from api.http.timestamps import format_log_time
 from api.rest import log_stream
 from api.rest.dependencies import JobRefParam, ServerContext
@@ -30,7 +30,7 @@ ANSWER = (
     summary="Read or follow a job's logs",
     response_class=GuardedStreamResponse,
     responses={
-        200: {"description": ANSWER, "content": {"text/plain": {}, EVENTS: {}}},
+        200: {"description": ANSWER, "content": {"text/plain": {}, EVENT_STREAM_TYPE: {}}},
         **error_responses(404, 409, 422),
     },
 )
@@ -104,8 +104,10 @@ async def logs(
         return here.service.job(job.id)
 
     wanted = log_stream.LogSelection(rank, generation, tail, follow)
-    store = await threads.get_logs_pool(job.spec.checkpoint.storage).ask(here.logs_of, job)
-    wants_events = EVENTS in accept
+    store = await threads.get_logs_pool(job.spec.checkpoint.storage).run_with_timeout(
+        here.logs_of, job
+    )
+    wants_events = EVENT_STREAM_TYPE in accept
     plain = None
     if not wants_events:
         plain = log_stream.PlainTextFormat(
@@ -135,7 +137,7 @@ async def preparation(here: ServerContext, ref: JobRefParam) -> GuardedStreamRes
     Empty if there was nothing to prepare.
     """
     job = await threads.STREAMS.run(here.service.job, ref)
-    source = threads.get_logs_pool(job.spec.checkpoint.storage).each(
+    source = threads.get_logs_pool(job.spec.checkpoint.storage).iterate(
         read_preparation_log(here.folder_of(job))
     )
     return GuardedStreamResponse(
@@ -204,7 +206,7 @@ async def find_lines(
     """
     _require_rank_and_generation(job, rank, generation)
     pool = threads.get_logs_pool(job.spec.checkpoint.storage)
-    return await pool.within(
+    return await pool.run_within(
         wait_s,
         lambda: log_search.search_logs(use_cases.logs_of(job), text, rank, generation, limit),
     )

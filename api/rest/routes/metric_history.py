@@ -112,6 +112,6 @@ async def _build_response(
         )
 
     return Response(
-        await threads.get_metrics_pool(job.spec.checkpoint.storage).ask(build_json),
+        await threads.get_metrics_pool(job.spec.checkpoint.storage).run_with_timeout(build_json),
         media_type="application/json",
     )

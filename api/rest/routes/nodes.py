@@ -13,7 +13,7 @@ from api.http.body import request_body as body
 from api.http.errors import error_responses
 from api.http.pagination import Page, paginate
 from api.rest.dependencies import CursorParam, LimitParam, ServerContext
-from api.rest.serializers.nodes import HISTORY, serialize_cluster, serialize_node
+from api.rest.serializers.nodes import MAX_HISTORY_EVENTS, serialize_cluster, serialize_node
 from keepstep import schemas
 from orchestrator.core.model.entities import Wish
 from orchestrator.core.nodes.records import KEEPSTEP
@@ -52,7 +52,7 @@ class NodeRequest(BaseModel):
             raise make_spec_error(f"{KEEPSTEP} stands for automatic actions; use your own name")
         return actor
 
-    def signed(self, use_cases: UseCases) -> NodeService:
+    def node_service_for(self, use_cases: UseCases) -> NodeService:
         """Put ``reason`` into the audit log, and return the node service acting as ``actor``."""
         use_cases.principal.audit(reason=self.reason)
         return use_cases.nodes.acting_for(use_cases.principal.named(self.actor))
@@ -132,7 +132,7 @@ def cordon(here: ServerContext, name: NodeRefParam, asked: NodeRequestBody) -> s
 
     Running jobs stay. This also stops a drain that a person asked for.
     """
-    return _node_response(here, asked.signed(here).cordon(name, asked.reason))
+    return _node_response(here, asked.node_service_for(here).cordon(name, asked.reason))
 
 
 @router.post(
@@ -151,7 +151,7 @@ def drain(
 
     Returns 202 while it has jobs. When all have left, its `status` is `drained`.
     """
-    view = asked.signed(here).cordon(name, asked.reason, Wish.DRAINING, asked.deadline_s)
+    view = asked.node_service_for(here).cordon(name, asked.reason, Wish.DRAINING, asked.deadline_s)
     response.status_code = 202 if view.jobs else 200
     return _node_response(here, view)
 
@@ -172,7 +172,9 @@ def uncordon(
     While its monitor or a check shows a fault, KeepStep's own cordon
     stays unless you use `force`. Returns 409 if that is the only cordon.
     """
-    return _node_response(here, asked.signed(here).uncordon(name, asked.reason, asked.force))
+    return _node_response(
+        here, asked.node_service_for(here).uncordon(name, asked.reason, asked.force)
+    )
 
 
 @router.post(
@@ -189,7 +191,7 @@ def check(here: ServerContext, name: NodeRefParam, asked: NodeRequestBody) -> sc
     passes. Other nodes get a quick check. When `pending_check` is null again, `last_check` has the
     result. Returns 409 if the node is lost or is not a worker.
     """
-    return _node_response(here, asked.signed(here).check(name, asked.reason))
+    return _node_response(here, asked.node_service_for(here).check(name, asked.reason))
 
 
 @router.post(
@@ -209,7 +211,7 @@ def clear(
     A fault that persists comes back. If KeepStep cordoned the node, it then checks the node under
     load and takes it back. Returns 202 until the node's monitor has cleared its conditions.
     """
-    view = asked.signed(here).clear(name, asked.reason, asked.condition)
+    view = asked.node_service_for(here).clear(name, asked.reason, asked.condition)
     response.status_code = 202 if view.record.pending_clear else 200
     return _node_response(here, view)
 
@@ -219,7 +221,9 @@ def cluster(here: ServerContext) -> schemas.Cluster:
     """An alarm needs a person: the circuit breaker has stopped automatic cordons, cordons leave no
     node for jobs, or the cluster's head has a problem.
     """
-    return serialize_cluster(here.nodes.raised_alarms(), here.nodes.history(None, HISTORY))
+    return serialize_cluster(
+        here.nodes.raised_alarms(), here.nodes.history(None, MAX_HISTORY_EVENTS)
+    )
 
 
 @router.post(
@@ -233,12 +237,14 @@ def reset_breaker(here: ServerContext, asked: NodeRequestBody) -> schemas.Cluste
 
     Does nothing unless the breaker has tripped.
     """
-    asked.signed(here).reset_breaker(asked.reason)
+    asked.node_service_for(here).reset_breaker(asked.reason)
     return cluster(here)
 
 
 def _node_response(use_cases: UseCases, view: NodeView) -> schemas.Node:
     name = view.record.name
     return serialize_node(
-        view, use_cases.nodes.usage([view]).get(name), use_cases.nodes.history(name, HISTORY)
+        view,
+        use_cases.nodes.usage([view]).get(name),
+        use_cases.nodes.history(name, MAX_HISTORY_EVENTS),
     )

@@ -68,8 +68,10 @@ async def profiles(
 ) -> Page[schemas.Profile]:
     """Newest first. Profiles are kept until the job is deleted."""
     job = await _STORAGE.run(here.service.job, ref)
-    ids, next_cursor = paginate(await _STORAGE.ask(here.profiles.ids, job), limit, cursor)
-    records = await _STORAGE.ask(lambda: [here.profiles.find(job, one) for one in ids])
+    ids, next_cursor = paginate(
+        await _STORAGE.run_with_timeout(here.profiles.ids, job), limit, cursor
+    )
+    records = await _STORAGE.run_with_timeout(lambda: [here.profiles.find(job, one) for one in ids])
     return Page[schemas.Profile](
         items=[serialize_profile(one) for one in records if one], next_cursor=next_cursor
     )
@@ -79,7 +81,9 @@ async def profiles(
 async def profile(here: ServerContext, ref: JobRefParam, profile_id: ProfileId) -> schemas.Profile:
     """Shows whether the trace is ready."""
     return serialize_profile(
-        await _STORAGE.ask(lambda: here.profiles.get(here.service.job(ref), profile_id))
+        await _STORAGE.run_with_timeout(
+            lambda: here.profiles.get(here.service.job(ref), profile_id)
+        )
     )
 
 
@@ -93,11 +97,13 @@ async def download_trace(
     here: ServerContext, ref: JobRefParam, profile_id: ProfileId
 ) -> GuardedStreamResponse:
     """PyTorch: a Chrome trace, compressed with gzip. TensorFlow: an XPlane file."""
-    name, trace = await _STORAGE.ask(lambda: here.profiles.trace(here.service.job(ref), profile_id))
+    name, trace = await _STORAGE.run_with_timeout(
+        lambda: here.profiles.trace(here.service.job(ref), profile_id)
+    )
     headers = {
         "Content-Length": str(trace.size),
         "Content-Disposition": f'attachment; filename="{name}"',
     }
     return GuardedStreamResponse(
-        threads.DOWNLOADS.each(trace.chunks), media_type=BINARY, headers=headers
+        threads.DOWNLOADS.iterate(trace.chunks), media_type=BINARY, headers=headers
     )

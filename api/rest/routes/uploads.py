@@ -78,17 +78,17 @@ class PartOut(BaseModel):
 async def announce_upload(
     here: ServerContext, request: Request, upload_id: UploadId
 ) -> schemas.UploadProgress:
-    sender = await _STORAGE.ask(here.ownership.unproven_sender, upload_id)
+    sender = await _STORAGE.run_with_timeout(here.ownership.unproven_sender, upload_id)
     manifest = await _read_body(request, MAX_MANIFEST)
-    upload, missing = await _STORAGE.within(
+    upload, missing = await _STORAGE.run_within(
         STORE_S, partial(_announce, here, upload_id, manifest, sender)
     )
     if missing:
-        await _STORAGE.ask(here.ownership.began, upload_id)
+        await _STORAGE.run_with_timeout(here.ownership.record_manifest_sent, upload_id)
     else:
-        await _STORAGE.ask(here.ownership.sent, upload_id)
+        await _STORAGE.run_with_timeout(here.ownership.record_content_sent, upload_id)
     if upload.complete:
-        await _STORAGE.ask(here.references.reopen_upload, upload_id)
+        await _STORAGE.run_with_timeout(here.references.reopen_upload, upload_id)
     return {"upload": _serialize_upload(upload), "missing": missing}
 
 
@@ -102,10 +102,10 @@ async def put_part(
     here: ServerContext, request: Request, upload_id: UploadId, checksum: ChecksumParam
 ) -> PartOut:
     """Stores the body if it has this checksum. Idempotent."""
-    await _PARTS.ask(_require_may_send, here, upload_id)
-    sender = await _PARTS.ask(here.ownership.unproven_sender, upload_id)
+    await _PARTS.run_with_timeout(_require_may_send, here, upload_id)
+    sender = await _PARTS.run_with_timeout(here.ownership.unproven_sender, upload_id)
     data = await _read_body(request, PART_BYTES)
-    await _PARTS.within(STORE_S, partial(_store_part, here, upload_id, checksum, data, sender))
+    await _PARTS.run_within(STORE_S, partial(_store_part, here, upload_id, checksum, data, sender))
     return PartOut(checksum=checksum)
 
 
@@ -114,8 +114,8 @@ async def uploads(
     here: ServerContext, limit: LimitParam = 50, cursor: CursorParam = None
 ) -> Page[schemas.Upload]:
     """Newest first: your own, and those that jobs of your projects have used."""
-    stored = await _STORAGE.ask(here.uploads.all)
-    visible_ids = await _STORAGE.ask(here.ownership.visible)
+    stored = await _STORAGE.run_with_timeout(here.uploads.all)
+    visible_ids = await _STORAGE.run_with_timeout(here.ownership.visible)
     on_page, next_cursor = paginate(
         [upload for upload in stored if visible_ids is None or upload.id in visible_ids],
         limit,
@@ -134,12 +134,12 @@ async def uploads(
 )
 async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
     """Returns 409 while an active job has it as an input."""
-    await _STORAGE.ask(_require_may_send, here, upload_id)
-    upload = await _STORAGE.ask(here.uploads.get, upload_id)
-    await _STORAGE.ask(here.ownership.require_sole, upload_id, upload.complete)
+    await _STORAGE.run_with_timeout(_require_may_send, here, upload_id)
+    upload = await _STORAGE.run_with_timeout(here.uploads.get, upload_id)
+    await _STORAGE.run_with_timeout(here.ownership.require_sole_owner, upload_id, upload.complete)
     await _STORAGE.run(here.references.begin_upload_deletion, upload_id)
-    await _STORAGE.within(STORE_S, partial(here.uploads.remove, upload_id))
-    await _STORAGE.ask(here.ownership.forget, upload_id)
+    await _STORAGE.run_within(STORE_S, partial(here.uploads.remove, upload_id))
+    await _STORAGE.run_with_timeout(here.ownership.forget, upload_id)
 
 
 def _announce(

@@ -12,7 +12,7 @@ from orchestrator.core.nodes.records import FinishedCheck, NodeCordon, NodeEvent
 from orchestrator.services.node_service import NodeView
 from workers.contract.health import Condition, Usage
 
-HISTORY = 100  # events in an answer
+MAX_HISTORY_EVENTS = 100  # events in an answer
 _USAGE = TypeAdapter(Usage)
 
 

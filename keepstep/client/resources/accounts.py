@@ -31,7 +31,7 @@ class AccountClient(BaseClient):
         return cast("User", self._server.get("/me"))
 
     def users(self) -> Sequence[User]:
-        return [*self._server.every("/users", limit=PAGE)]
+        return [*self._server.iter_items("/users", limit=PAGE)]
 
     def add_user(
         self, name: str, role: str, projects: Sequence[str] = (), days: float = 365
@@ -60,7 +60,7 @@ class AccountClient(BaseClient):
 
     def tokens(self) -> Sequence[Token]:
         """Return your tokens, or those of all users if you are an admin."""
-        return [*self._server.every("/tokens", limit=PAGE)]
+        return [*self._server.iter_items("/tokens", limit=PAGE)]
 
     def add_token(self, name: str, user: str | None = None, days: float = 365) -> NewToken:
         return cast(
@@ -72,7 +72,7 @@ class AccountClient(BaseClient):
 
     def projects(self) -> Sequence[Project]:
         """Return all projects with their quota, use and queue."""
-        return [*self._server.every("/projects", limit=PAGE)]
+        return [*self._server.iter_items("/projects", limit=PAGE)]
 
     def set_project(self, name: str, **changes: Any) -> Project:
         """Create a project, or change its ``quota``, ``limit``, ``weight``, ``paths`` or
@@ -87,11 +87,11 @@ class AccountClient(BaseClient):
 
     def preemptions(self) -> Iterator[Preemption]:
         """Yield who preempted whom, newest first."""
-        return self._server.every("/preemptions", limit=PAGE)
+        return self._server.iter_items("/preemptions", limit=PAGE)
 
     def audit(self, since: str | None = None, **filters: str | None) -> Iterator[AuditEntry]:
         """Yield the audit log, newest first.
 
         ``filters``: user, action, target, project. ``since``: a date or a full hour in UTC.
         """
-        return self._server.every("/audit", limit=PAGE, **{"from": since}, **filters)
+        return self._server.iter_items("/audit", limit=PAGE, **{"from": since}, **filters)

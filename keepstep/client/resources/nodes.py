@@ -26,7 +26,7 @@ class NodeClient(BaseClient):
 
     def nodes(self) -> Sequence[Node]:
         """Return the nodes of the cluster, without their history."""
-        return [*self._server.every("/nodes", limit=PAGE)]
+        return [*self._server.iter_items("/nodes", limit=PAGE)]
 
     def node(self, node: str) -> Node:
         """Return a node with its history."""

@@ -19,7 +19,7 @@ class ReceiverClient(BaseClient):
 
     def targets(self) -> Sequence[Target]:
         """Return all targets, with when each last failed and why."""
-        return [*self._server.every("/targets", limit=PAGE)]
+        return [*self._server.iter_items("/targets", limit=PAGE)]
 
     def add_target(
         self, name: str, project: str, url: str, events: Sequence[str] = ()

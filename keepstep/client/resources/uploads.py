@@ -33,7 +33,7 @@ class UploadClient(BaseClient):
 
     def uploads(self) -> Sequence[Upload]:
         """Return all uploads, newest first."""
-        return [*self._server.every("/uploads", limit=PAGE)]
+        return [*self._server.iter_items("/uploads", limit=PAGE)]
 
     def delete_upload(self, upload: str) -> None:
         """Delete an upload by its ``id`` or its ``input``. It cannot be undone."""

@@ -32,8 +32,8 @@ from keepstep.command.translation import DEFAULT_CONFIG, parse_launch
 from keepstep.common.validation.duplicate_keys import TWICE, KeyValuePairs, find_duplicate_keys
 from keepstep.common.validation.env_expansion import escape_dollars
 from keepstep.common.validation.field_paths import (
-    ENTRIES,
     GOAL_REQUIRED,
+    USER_NAMED_SECTIONS,
     lacks_goal,
     split_field_name,
 )
@@ -151,7 +151,9 @@ def apply_changes(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[s
                 raise BadInput(f"{name}: cannot be set, because {section}.{field} is not a mapping")
             new_entries = {field: {**(siblings or {}), inner_field: value}}
         removed = {
-            key for key, entry in new_entries.items() if entry is None and section in ENTRIES
+            key
+            for key, entry in new_entries.items()
+            if entry is None and section in USER_NAMED_SECTIONS
         }
         unknown = removed - set(old_entries)
         if unknown:

@@ -18,7 +18,7 @@ import xxhash
 
 from keepstep.client.errors import BadInput, DownloadDamaged, ServerDown
 from keepstep.client.transfer.target_folder import can_create, enter_target_folder
-from keepstep.client.transport import PATIENT, HttpTransport
+from keepstep.client.transport import NO_READ_TIMEOUT, HttpTransport
 from keepstep.common.validation.file_paths import is_plain_path
 
 if TYPE_CHECKING:
@@ -101,14 +101,14 @@ class FileDownloader:
     """Downloads and verifies a job's files.
 
     ``server`` returns the current connection. ``route`` is the URL path of the job's files.
-    ``progress`` gets the bytes done so far. ``top`` is the folder that the user has chosen, so
-    links in its path are trusted.
+    ``progress`` gets the bytes done so far. ``trusted_folder`` is the folder that the user has
+    chosen, so links in its path are trusted.
     """
 
     server: Callable[[], HttpTransport]
     route: str
     progress: Callable[[int], object]
-    top: Path
+    trusted_folder: Path
     _done_bytes: int = 0
     _last_progress_at: float = 0.0
 
@@ -120,10 +120,10 @@ class FileDownloader:
         if file["xxh3"] is None:
             file = self._retry_during_outage(
                 lambda: self.server().get_within(
-                    f"{self.route}/checksum", PATIENT, path=file["path"]
+                    f"{self.route}/checksum", NO_READ_TIMEOUT, path=file["path"]
                 )
             )
-        with enter_target_folder(self.top, target.parent) as folder_fd:
+        with enter_target_folder(self.trusted_folder, target.parent) as folder_fd:
             if _has_copy(folder_fd, _name_for_dir_fd(folder_fd, target), file):
                 self._add_progress(file["bytes"])
             else:

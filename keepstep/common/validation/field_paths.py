@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 # Mappings with the user's own names; a change to null removes an entry.
-ENTRIES = ("env", "secrets", "labels", "inputs", "outputs")
+USER_NAMED_SECTIONS = ("env", "secrets", "labels", "inputs", "outputs")
 GOAL_REQUIRED = "is required if you change the metric; set it to minimize or maximize"
 
 
@@ -18,7 +18,7 @@ def split_field_name(name: str) -> tuple[str, ...]:
     The last one may contain dots, as the names of labels do.
     """
     section = name.partition(".")[0]
-    return tuple(name.split(".", maxsplit=1 if section in ENTRIES else 2))
+    return tuple(name.split(".", maxsplit=1 if section in USER_NAMED_SECTIONS else 2))
 
 
 def lacks_goal(changed: Collection[str]) -> bool:

@@ -98,7 +98,7 @@ class SecretMask:
             return tuple(map(self._mask_value, item, item_types))
         return item
 
-    def safe(self, data: bytes) -> int:
+    def maskable_length(self, data: bytes) -> int:
         """Return how many bytes can be masked now. The rest may be the start of a secret."""
         end = len(data) - max(
             (_partial_match_length(data, secret) for secret in self._secrets), default=0
@@ -124,7 +124,7 @@ class StreamMasker:
         if not self._mask:
             return data
         pending = self._held_back + data
-        end = self._mask.safe(pending)
+        end = self._mask.maskable_length(pending)
         self._held_back = pending[end:]
         return self._mask.data(pending[:end])
 

@@ -88,7 +88,7 @@ from keepstep.frameworks.pytorch.state.update_hooks import announce_updates
 from keepstep.frameworks.pytorch.wrappers import (
     find_ddp_modules,
     find_grad_scaler,
-    is_engine,
+    is_deepspeed_engine,
     unwrap_compiled,
     unwrap_module,
 )
@@ -275,9 +275,9 @@ class TorchAdapter(FrameworkAdapter):
                 own[name] = state
 
         bucket_orders = {
-            name: order.known
+            name: order.indices
             for name, order in self._bucket_orders.items()
-            if order.known is not None
+            if order.indices is not None
         }
         rank_state = RankLocalState(
             own,
@@ -452,7 +452,7 @@ class TorchAdapter(FrameworkAdapter):
             any(engine.awaits_step() for engine in self._engines.values())
             and not self._accumulation.stepped
         )
-        return engine_is_accumulating or self._accumulation.is_hidden(parts)
+        return engine_is_accumulating or self._accumulation.has_hidden_gradients(parts)
 
     def lost_changes(self) -> list[str]:
         return [engine.passes.warning for engine in self._engines.values() if engine.passes.warning]
@@ -484,7 +484,9 @@ class TorchAdapter(FrameworkAdapter):
                 *filterfalse(is_flattened, weights),
                 *(shard for flat in self._flat_modules.values() for shard in flat.shards()),
             ]
-        engine_tensors = [tensor for engine in self._engines.values() for tensor in engine.steady()]
+        engine_tensors = [
+            tensor for engine in self._engines.values() for tensor in engine.list_steady_tensors()
+        ]
         steady_tensors: OptimizerTensors | None = BACKGROUND_COPIES.attempt(
             self._optimizer_tensor_finder.find,
             weights,
@@ -543,7 +545,7 @@ class TorchAdapter(FrameworkAdapter):
         named_parameters = unwrap_module(module).named_parameters(remove_duplicate=False)
         wrapper = unwrap_compiled(module)
         # Without other ranks, or in a DeepSpeed engine that replicates the model, all of them are.
-        if self._is_only_rank or (is_engine(wrapper) and is_replicated(wrapper)):
+        if self._is_only_rank or (is_deepspeed_engine(wrapper) and is_replicated(wrapper)):
             return frozenset(name for name, _ in named_parameters)
         if (
             not isinstance(wrapper, DistributedDataParallel)

@@ -13,17 +13,17 @@ if TYPE_CHECKING:
     from torch.amp.grad_scaler import GradScaler
 
 
-ACCELERATED = "accelerate.optimizer.AcceleratedOptimizer"
+ACCELERATE_OPTIMIZER = "accelerate.optimizer.AcceleratedOptimizer"
 
 
-def is_engine(part: Any) -> bool:
+def is_deepspeed_engine(part: Any) -> bool:
     return isinstance_by_name(part, "deepspeed.DeepSpeedEngine")
 
 
 def find_grad_scaler(optimizer: Any) -> GradScaler | None:
     """Return the gradient scaler that accelerate keeps in an optimizer, or None."""
     scaler: GradScaler | None = (
-        optimizer.scaler if isinstance_by_name(optimizer, ACCELERATED) else None
+        optimizer.scaler if isinstance_by_name(optimizer, ACCELERATE_OPTIMIZER) else None
     )
     return scaler
 
@@ -31,7 +31,7 @@ def find_grad_scaler(optimizer: Any) -> GradScaler | None:
 def unwrap_compiled(module: Any) -> Any:
     """Return the module inside a wrapper of torch.compile. Return anything else unchanged."""
     # A DeepSpeed engine forwards attributes to its module, so it would seem compiled itself.
-    return module if is_engine(module) else getattr(module, "_orig_mod", module)
+    return module if is_deepspeed_engine(module) else getattr(module, "_orig_mod", module)
 
 
 def unwrap_module(module: torch.nn.Module) -> torch.nn.Module:
@@ -41,7 +41,7 @@ def unwrap_module(module: torch.nn.Module) -> torch.nn.Module:
     inner = unwrap_compiled(module)
     unwrapped: torch.nn.Module = (
         unwrap_compiled(inner.module)
-        if isinstance(inner, DistributedDataParallel) or is_engine(inner)
+        if isinstance(inner, DistributedDataParallel) or is_deepspeed_engine(inner)
         else inner
     )
     return unwrapped

@@ -182,7 +182,7 @@ class _AutomaticKeepStep(KeepStep):
             self._move_to_first_epoch()
             return
         super().on_train_begin(logs)
-        self._run._session.take_script()  # this fit may continue the stage of the last one
+        self._run._session.reattach_script()  # this fit may continue the stage of the last one
         self._is_first_batch = True
         epochs = self.params["epochs"]
         if self._saved is not None and self._saved.get("epochs", epochs) > epochs:

@@ -74,10 +74,11 @@ _LATE_PART = (
 class _StageFits:
     """The fits of one stage."""
 
-    finished: list[Any] = field(default_factory=list)  # the callback state of each
-    ends: list[Any] = field(default_factory=list)  # the last ``FitPosition`` of each, as a tuple
+    callback_states: list[Any] = field(default_factory=list)  # the callback state of each
+    # The last ``FitPosition`` of each, as a tuple.
+    end_positions: list[Any] = field(default_factory=list)
     seed: int = 0  # shuffles arrays if the script has no seed
-    restored: bool = False  # the callback has called ``run.restore``, not the script
+    is_restored_by_callback: bool = False  # the callback has called ``run.restore``, not the script
 
 
 def _fits_of(run: Run) -> _StageFits:
@@ -196,7 +197,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
         The fit of a new model does, such as in the next fold of a cross-validation.
         """
         session = self._run._session
-        if not _fits_of(self._run).restored:
+        if not _fits_of(self._run).is_restored_by_callback:
             # If the script has called ``run.restore`` itself, the fit belongs to that stage.
             return not session.stage.restored
         if session.stages.is_automatic and model is not session.stage.parts.get("model"):
@@ -216,7 +217,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
             if not self._restore():
                 return
             run._session.stage.memory |= {
-                "fits": _StageFits(restored=True),
+                "fits": _StageFits(is_restored_by_callback=True),
                 IS_AUTOMATIC: self.is_automatic,
             }
             _models_with_stage.add(self.model)
@@ -224,7 +225,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
         self._adopt_data(source)
 
         stage = run._session.stage
-        self._earlier_fits = len(_fits_of(run).finished)
+        self._earlier_fits = len(_fits_of(run).callback_states)
         self.skipped = False
         self._saved = None
         if run.should_stop:  # the job was stopped during an earlier fit
@@ -549,8 +550,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
         final_states = self._whole_fit_tracker.state_dict()
         for state in final_states.values():
             state.pop("best_weights", None)  # as large as the model, and no longer needed
-        _fits_of(self._run).finished.append(final_states)
-        _fits_of(self._run).ends.append(astuple(self._position))
+        _fits_of(self._run).callback_states.append(final_states)
+        _fits_of(self._run).end_positions.append(astuple(self._position))
 
     def fill_logs(self, logs: dict[str, Any]) -> None:
         """Fill in the logs for ``on_train_end`` if there was no epoch left to train."""
@@ -560,8 +561,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
     def _state(self) -> dict[str, Any]:
         """Return what each snapshot saves about this fit, and the earlier ones of its stage."""
         return {
-            "past": _fits_of(self._run).finished[: self._earlier_fits],
-            "ends": _fits_of(self._run).ends[: self._earlier_fits],
+            "past": _fits_of(self._run).callback_states[: self._earlier_fits],
+            "ends": _fits_of(self._run).end_positions[: self._earlier_fits],
             "seed": _fits_of(self._run).seed,
             **vars(self._position),
             "epochs": self.params["epochs"],

@@ -16,7 +16,7 @@ from keepstep.common.progress import PROGRESS
 from keepstep.frameworks.pytorch.loaders.replay import isolate_worker_seeds, suppress_loaders
 from keepstep.frameworks.pytorch.state.deepspeed import has_open_window
 from keepstep.frameworks.pytorch.state.structure_changes import optimizer_structure
-from keepstep.frameworks.pytorch.wrappers import is_engine
+from keepstep.frameworks.pytorch.wrappers import is_deepspeed_engine
 from keepstep.integrations.lightning.builtin_callbacks import CallbackState, find_callback_states
 from keepstep.integrations.lightning.checkpoint_files import is_intact
 from keepstep.integrations.lightning.fallback import CheckpointFit
@@ -336,13 +336,14 @@ class SnapshotFit(TrainerStage):
             return
         trainer = self.trainer
         progress = self.epoch_loop.batch_progress
-        if is_engine(trainer.model):  # DeepSpeed's windows go on across the end of an epoch
-            self.updated = not has_open_window(trainer.model)
+        # DeepSpeed's windows go on across the end of an epoch.
+        if is_deepspeed_engine(trainer.model):
+            self.has_uncounted_update = not has_open_window(trainer.model)
         else:
             epoch_ends_window = (
                 progress.is_last_batch and not trainer.strategy.handles_gradient_accumulation
             )
-            self.updated = (
+            self.has_uncounted_update = (
                 epoch_ends_window or progress.current.ready % trainer.accumulate_grad_batches == 0
             )
         # If the whole epoch is one step, as at the end of averaging, it must not look like a hang.

@@ -78,7 +78,7 @@ class StepDownHandler:
 
         If that cannot save the state, end the stage, and call ``fall_back`` with reason and remedy.
         """
-        session.snapshots.is_guarded = True
+        session.snapshots.steps_down_on_error = True
         try:
             yield
         except (*CAPTURE_ERRORS, PatchMismatch) as error:

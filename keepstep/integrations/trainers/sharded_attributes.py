@@ -28,7 +28,7 @@ from keepstep.frameworks.pytorch.state.flat_params import (
 )
 from keepstep.frameworks.pytorch.state.modules import module_state
 from keepstep.frameworks.pytorch.state.unsharded import reshard_at_each_step
-from keepstep.frameworks.pytorch.wrappers import is_engine, unwrap_module
+from keepstep.frameworks.pytorch.wrappers import is_deepspeed_engine, unwrap_module
 from keepstep.state.elastic import trees_equal
 from keepstep.state.in_place import write_in_place
 from keepstep.state.tree import StateError
@@ -45,7 +45,7 @@ def watch_sharded(model: torch.nn.Module, watcher: WatchFactory, depth: int) -> 
     if watcher.known.reference(unwrap_module(model)):  # it is saved under another name
         return ValueWatch(model)
     try:
-        if is_engine(model) and model.basic_optimizer is not None:
+        if is_deepspeed_engine(model) and model.basic_optimizer is not None:
             return OpaqueWatch(model)
         return _ShardedModelWatch(model, watcher, depth)
     except StateError:

@@ -120,7 +120,7 @@ class ModuleModes:
 class TrainerStage:
     """One call of ``fit`` or ``train``: a stage.
 
-    Set ``updated`` after each update, and add the losses of its batches to ``losses``.
+    Set ``has_uncounted_update`` after each update, and add the losses of its batches to ``losses``.
     """
 
     def __init__(
@@ -152,7 +152,7 @@ class TrainerStage:
         self.data = DataPosition(run)
         self.losses: list[torch.Tensor] = []
         self._scores: dict[str, float] = {}  # from the validation after this update
-        self.updated = False
+        self.has_uncounted_update = False
         # The model's DDP wrapper, or a stand-in for it.
         self._ddp: Any = SimpleNamespace(require_forward_param_sync=True)
         self._syncs_buffers = True
@@ -237,7 +237,7 @@ class TrainerStage:
 
     def finish_step(self) -> None:
         """Count the last update, if there is one. Raise SystemExit if the job is being stopped."""
-        if not self.updated:
+        if not self.has_uncounted_update:
             return
         # Validation clears this flag, which would look like an open accumulation window and delay
         # the snapshot.
@@ -253,7 +253,7 @@ class TrainerStage:
             self.run._session.save_last_step()
             raise SystemExit(0)  # the rest of the script would test or publish a half-trained model
         self._ddp.require_forward_param_sync = self._syncs_buffers
-        self.updated = False
+        self.has_uncounted_update = False
         self.losses = []
 
     def validate(self, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
@@ -263,7 +263,7 @@ class TrainerStage:
         """
         result = self.in_phase("eval", method, *args, **options)
         for scores in result if isinstance(result, list) else [result]:
-            if self.updated and isinstance(scores, Mapping):
+            if self.has_uncounted_update and isinstance(scores, Mapping):
                 self._scores |= {
                     name: float(value)
                     for name, value in scores.items()

@@ -101,7 +101,7 @@ def prepare_snapshots(
         fallback.refuse_if_abandoned()
     except Unsupported as error:
         fallback.obstacle = error.reason, error.remedy
-        return fallback.choose(checkpoint)
+        return fallback.choose_checkpoint(checkpoint)
     loop = TrainerLoop(trainer, patches, call)
 
     def begin_training(notify: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
@@ -119,7 +119,7 @@ def prepare_snapshots(
 
     call.enter_context(LOOP.wrap(trainer.callback_handler, on_train_begin=begin_training))
     if not has_saved_state(fallback.step_down.hyperparameters):
-        return fallback.choose(checkpoint)
+        return fallback.choose_checkpoint(checkpoint)
     output_dir = trainer.args.output_dir
     # True stands for the newest checkpoint in the output folder.
     is_in_output_dir = checkpoint is True or (
@@ -295,7 +295,7 @@ class _TransformersStage(TrainerStage):
             trainer, "current_gradient_accumulation_steps", trainer.args.gradient_accumulation_steps
         )
         self.losses.append(loss.detach() * divisor)
-        self.updated = trainer.accelerator.sync_gradients
+        self.has_uncounted_update = trainer.accelerator.sync_gradients
         return self._add_pending_loss(loss) if self._has_pending_loss else loss
 
     def _add_pending_loss(self, loss: torch.Tensor) -> torch.Tensor:

@@ -105,7 +105,7 @@ def _protect(
             f"KeepStep cannot load its callback for the Trainer ({error!r})",
             UPGRADE,
         )
-        return fallback.choose(checkpoint)
+        return fallback.choose_checkpoint(checkpoint)
     return prepare_snapshots(trainer, checkpoint, fallback, call)
 
 

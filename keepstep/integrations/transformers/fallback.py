@@ -66,7 +66,7 @@ class TrainerCheckpointFallback:
         self._mark = _MARK + _digest(self.step_down.key)
         self._earlier_folders = _EarlierFolders(self._mark, self._folder)
 
-    def choose(self, wanted: str | bool | None) -> str | bool | None:
+    def choose_checkpoint(self, wanted: str | bool | None) -> str | bool | None:
         """Return the value for ``resume_from_checkpoint``, in place of the script's ``wanted``.
 
         After a restart, that is this training's newest whole checkpoint. All ranks must call it.

@@ -63,7 +63,7 @@ def cold_start_reason(
 
 def program_folders(program: PythonProgram, environment: Mapping[str, str]) -> list[str]:
     """Return the folders in which the program finds its own modules."""
-    first_entry = program.path0()
+    first_entry = program.first_path_entry()
     folders = [] if first_entry is None else [first_entry]
     folders += filter(None, environment.get("PYTHONPATH", "").split(os.pathsep))
     return [os.path.abspath(folder) for folder in folders]

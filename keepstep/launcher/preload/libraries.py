@@ -27,7 +27,9 @@ from keepstep.launcher.preload.side_effects import call_in_fork, record_environm
 from keepstep.launcher.preload.started_device import find_started_device
 
 # The libraries that we may preload, by their framework's module.
-KNOWN = {row.module: row.preloadable for row in BASES.values() if row.module and row.preloadable}
+PRELOADABLE_BY_FRAMEWORK = {
+    row.module: row.preloadable for row in BASES.values() if row.module and row.preloadable
+}
 # Modules that a library imports only when it is used. DeepSpeed's optimizers call torch.compile,
 # which imports for seconds.
 USED_LATER = {
@@ -39,7 +41,7 @@ USED_LATER = {
 DEEPSPEED_PROBE = "deepspeed.ops.__compatible_ops__"
 PATCH_LATER_IMPORTS = {"unsloth", "comet_ml", "gevent", "eventlet"}
 # Scripts often set these first, and libraries hardly read them at import.
-HARMLESS = {
+HARMLESS_VARIABLES = {
     *READ_LATER,
     "TOKENIZERS_PARALLELISM",
     "WANDB_PROJECT",
@@ -78,7 +80,7 @@ GENERATORS = {
 }
 NOT_INHERITED = "which a fork cannot inherit"
 # By preloaded name: the variables that its import has read in this process.
-READS: dict[str, set[str]] = {}
+VARIABLES_READ_BY_IMPORT: dict[str, set[str]] = {}
 _SECRET_READ_TEMPLATE = (
     "{} reads the secret {} at import; if it holds no password, move it from `secrets` to `env`"
 )
@@ -100,7 +102,10 @@ def find_libraries(
     names of the launcher's modules. ``implied``: modules that the program's libraries import later.
     """
     preloadable = {
-        name for framework, names in KNOWN.items() if framework in loaded for name in names
+        name
+        for framework, names in PRELOADABLE_BY_FRAMEWORK.items()
+        if framework in loaded
+        for name in names
     }
     if not preloadable:
         return []
@@ -120,7 +125,7 @@ def find_libraries(
                 imports.append(module)
             continue
         keeps_value = name in environment and (kind == "default" or environment[name] == value)
-        if name not in HARMLESS and not keeps_value:
+        if name not in HARMLESS_VARIABLES and not keeps_value:
             # This may change all later imports, and those inside functions.
             return list(dict.fromkeys(top_level_imports))
     names = top_level_imports + late_imports
@@ -206,7 +211,7 @@ def _import_and_check(names: list[str], folders: list[str], secrets: Collection[
             with record_environment_reads() as reads:
                 _import_if_present(name)
             readers_by_variable += reads.items()
-            READS.setdefault(name, set()).update(reads)
+            VARIABLES_READ_BY_IMPORT.setdefault(name, set()).update(reads)
     except (Exception, SystemExit) as error:  # a fork would inherit the half-imported library
         return f"it fails with {type(error).__name__} in the launcher"
     started = find_started_device()

@@ -32,7 +32,11 @@ from keepstep.launcher.launcher import (
 )
 from keepstep.launcher.preload.cold_start import program_folders
 from keepstep.launcher.preload.launch_settings import apply_launch
-from keepstep.launcher.preload.libraries import KNOWN, NOT_INHERITED, READS
+from keepstep.launcher.preload.libraries import (
+    NOT_INHERITED,
+    PRELOADABLE_BY_FRAMEWORK,
+    VARIABLES_READ_BY_IMPORT,
+)
 from keepstep.launcher.preload.side_effects import argv_variables, record_environment_reads
 from keepstep.launcher.warm.folders import (
     RememberedPaths,
@@ -84,7 +88,7 @@ class ImportInputs:
     environment: dict[str, str]
     arguments: dict[str, str]  # from ``argv_variables``
     secrets: set[str]
-    folder: set[str]  # from ``describe_current_folder``
+    folder_contents: set[str]  # from ``describe_current_folder``
     relative_paths: dict[str, str]  # from ``describe_relative_paths``
     command: list[str]
 
@@ -104,8 +108,8 @@ class WarmImports:
     of one job, the ``first_job``, with the result ``ready``. Call ``seal`` before the first fork.
     In a fork, ``accept_job`` then adapts the imports to another job, or refuses it.
 
-    ``read`` has the variables that the imports have read. "Exports" are those that they have set
-    or removed.
+    ``read_variables`` has the variables that the imports have read. "Exports" are those that they
+    have set or removed.
     """
 
     def __init__(self, framework: str) -> None:
@@ -120,9 +124,9 @@ class WarmImports:
             problem = preload_framework(framework)
             if problem is not None:
                 raise ImportError(problem)
-        self.read = set(read)
+        self.read_variables = set(read)
         # Note them now, because a library may import another framework later.
-        self._loaded_frameworks = KNOWN.keys() & sys.modules.keys()
+        self._loaded_frameworks = PRELOADABLE_BY_FRAMEWORK.keys() & sys.modules.keys()
         self.first_job: ImportInputs | None = None
         self.ready: Ready | None = None
 
@@ -147,7 +151,7 @@ class WarmImports:
             raise ForkRefusedError(self.ready.cold)
         # Remember the folders that the imports have created, such as a relative TRITON_CACHE_DIR.
         self._made_folders = list(filter(os.path.isdir, possible_new_folders))
-        self.read = self.read.union(*READS.values())
+        self.read_variables = self.read_variables.union(*VARIABLES_READ_BY_IMPORT.values())
         parse_import_actions.cache_clear()
 
     def _collect_import_inputs(self, config: LauncherConfig) -> ImportInputs:
@@ -211,14 +215,14 @@ class WarmImports:
         names = self.first_job.environment.keys() - {MARKS_VARIABLE, CONTAINER_VARIABLES}
         library_keeps_copy = any(key == _TRACER for _, key, _ in self._paths.places)
         if library_keeps_copy:
-            self.read |= names
+            self.read_variables |= names
         if names and (hook_source := _read_own_site_hook()) is not None:
             # It ran before we could watch. Of our own variables, only those that it names count.
-            self.read |= {
+            self.read_variables |= {
                 name for name in names if not name.startswith("KEEPSTEP_") or name in hook_source
             }
 
-    def outdated(self) -> bool:
+    def is_outdated(self) -> bool:
         """Return whether packages or loaded files have changed since the import began."""
         return (
             self._changed_during_import
@@ -233,7 +237,7 @@ class WarmImports:
         """
         self.enter(env, config.cwd)
         if self.first_job is None or self.ready is None:  # only the framework was imported
-            reason = find_refusal_reason(env, self._environment, self.read)
+            reason = find_refusal_reason(env, self._environment, self.read_variables)
             if reason:
                 raise ForkRefusedError(reason)
             return
@@ -274,14 +278,17 @@ class WarmImports:
         if (
             job.libraries != first.libraries
             or job.secrets != first.secrets
-            or job.folder != first.folder
+            or job.folder_contents != first.folder_contents
         ):
             raise ForkRefusedError("the job has other imports, secrets or settings files")
-        if any(name in self.read for name, _ in job.arguments.items() ^ first.arguments.items()):
+        if any(
+            name in self.read_variables
+            for name, _ in job.arguments.items() ^ first.arguments.items()
+        ):
             raise ForkRefusedError("an import has read other arguments")
         leads_elsewhere = {
             name for name, _ in job.relative_paths.items() ^ first.relative_paths.items()
-        } & self.read
+        } & self.read_variables
         if leads_elsewhere and os.getcwd() != self._paths.cwd:
             raise ForkRefusedError(f"{min(leads_elsewhere)} has led the imports to other files")
         exported = {
@@ -298,7 +305,7 @@ class WarmImports:
             first = first | {"PYTHONPATH": self._paths.translate(first["PYTHONPATH"])}
         if first.get("HOME") == self._paths.tmp:  # as in a container
             first = first | {"HOME": self._paths.translate(first["HOME"])}
-        names = find_differing_variables(job, first, self.read, script_variables)
+        names = find_differing_variables(job, first, self.read_variables, script_variables)
         if names:
             raise ForkRefusedError(f"the imports have seen another {', '.join(names[:5])}")
 

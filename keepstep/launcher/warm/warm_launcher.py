@@ -46,7 +46,7 @@ from keepstep.launcher.launcher import (
     find_preload_problem,
     run_launcher,
 )
-from keepstep.launcher.preload.libraries import READS, UnsafeImportError
+from keepstep.launcher.preload.libraries import VARIABLES_READ_BY_IMPORT, UnsafeImportError
 from keepstep.launcher.rank_process import reset_signals
 from keepstep.launcher.warm.imports import ForkRefusedError, WarmImports, initial_environment
 from keepstep.launcher.warm.rules import find_unusable_reason, import_environment
@@ -131,7 +131,7 @@ def main() -> None:
     if config:
         _add_libraries(home, imports, initial_environment(), decode_message(config, LauncherConfig))
     else:
-        _give_up_if(find_unusable_reason(framework, imports.read), home)
+        _give_up_if(find_unusable_reason(framework, imports.read_variables), home)
     _serve_jobs(home, imports, lock_fd, home_in_use_fd)
 
 
@@ -189,7 +189,10 @@ def _add_libraries(
         os._exit(0)  # that undoes the import and frees the device
     except ForkRefusedError as reason:
         _give_up_if(str(reason), home)
-    write_atomically(home / LIBRARIES, " ".join(name for name in READS if "." not in name).encode())
+    write_atomically(
+        home / LIBRARIES,
+        " ".join(name for name in VARIABLES_READ_BY_IMPORT if "." not in name).encode(),
+    )
 
 
 def _fork_launcher(
@@ -272,7 +275,7 @@ def _fork_per_connection(home: Path, imports: WarmImports) -> tuple[socket.socke
         outdated = False
         while not outdated and (home / SOCKET).exists() and (home / LOCK).exists():
             has_connection = _wait_for_agent(home, listener)
-            outdated = imports.outdated()
+            outdated = imports.is_outdated()
             if has_connection:
                 agent, _ = listener.accept()
                 if is_same_user(agent) and (imports.holds_job_files or os.fork() == 0):

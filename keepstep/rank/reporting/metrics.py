@@ -22,7 +22,7 @@ from keepstep.frameworks.base import DeviceQueue, LateValue
 from keepstep.protocol.status_page import StatusPage, metrics_fit, unix_time
 from keepstep.rank.reporting.metric_buffer import MetricBuffer
 
-PERSISTENT = 3  # consecutive reports with a non-finite metric
+PERSISTENT_REPORTS = 3  # consecutive reports with a non-finite metric
 LONGEST_FLOAT = -sys.float_info.min  # the float with the longest text
 SALVAGE_S = 0.1  # how long a failed script's last metrics may delay its exit
 
@@ -139,9 +139,9 @@ class MetricPublisher:
             self._first_nonfinite.setdefault(name, step)
         self._nonfinite_steps = (*self._nonfinite_steps, step) if nonfinite_names else ()
         self.nonfinite_since = (
-            self._nonfinite_steps[0] if len(self._nonfinite_steps) >= PERSISTENT else 0
+            self._nonfinite_steps[0] if len(self._nonfinite_steps) >= PERSISTENT_REPORTS else 0
         )
-        self._nonfinite_steps = self._nonfinite_steps[:PERSISTENT]
+        self._nonfinite_steps = self._nonfinite_steps[:PERSISTENT_REPORTS]
         self._status_page.metrics(metrics, self._first_nonfinite, self.nonfinite_since)
 
 

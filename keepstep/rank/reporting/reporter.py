@@ -37,14 +37,14 @@ class RankReporter:
             else None
         )
         # The page as we found it. An earlier process of this rank may have run a stage.
-        self.earlier = self.status_page.read() if self.status_page else None
+        self.earlier_status = self.status_page.read() if self.status_page else None
         self.metrics: MetricPublisher | None = None
         self.tracer: StepTracer | None = None
-        self.queue: DeviceQueue | None = None
+        self.device_queue: DeviceQueue | None = None
         self.current_phase = RankPhase.START
         self._step_times = STOPWATCH.finish_step
         self._phases_s = 0.0  # time in announced phases since the last step
-        self._reported_restore = bool(self.earlier and self.earlier.restored_at)
+        self._reported_restore = bool(self.earlier_status and self.earlier_status.restored_at)
         self._warned: set[tuple[EventReason, str]] = set()
 
     def begin(
@@ -69,8 +69,8 @@ class RankReporter:
                     continues=job_steps > 0,
                     is_last_rank=place.rank > 0,
                 )
-            self.queue = framework.queue
-            self.metrics = MetricPublisher(self.status_page, history, self.queue)
+            self.device_queue = framework.queue
+            self.metrics = MetricPublisher(self.status_page, history, self.device_queue)
             self.tracer = StepTracer(framework, self.status_page, NodeFiles(shm).trace(place.rank))
             if self._environment.trial:
                 # Import it here, so that other jobs never load it.
@@ -81,11 +81,11 @@ class RankReporter:
                 )
                 self.tracer = tracer
                 self._step_times = tracer.step_times
-        STOPWATCH.reset(self.earlier.times if self.earlier else None)
+        STOPWATCH.reset(self.earlier_status.times if self.earlier_status else None)
         PROGRESS.attach(self.status_page)
         if self.status_page:
             self.status_page.attach()
-            if self.earlier and self.earlier.phase is RankPhase.DONE:
+            if self.earlier_status and self.earlier_status.phase is RankPhase.DONE:
                 self.status_page.phase(RankPhase.START)
 
     def first_step(self, framework: FrameworkAdapter) -> None:
@@ -115,7 +115,7 @@ class RankReporter:
             self.set_phase(RankPhase.STEP)
         if self.metrics and metrics is not None:
             self.metrics.publish(job_steps, metrics)
-        elif self.metrics and self.queue:
+        elif self.metrics and self.device_queue:
             self.metrics.publish_arrived()
         self.status_page.times(job_steps, self._step_times())
         self.status_page.finish_step(job_steps, unix_time(), self._phases_s)

@@ -72,7 +72,9 @@ class BackgroundCopier:
         self._lock = threading.RLock()  # reentrant, because a signal handler may use ``.data``
         self.before_change = STOPWATCH.timed(CHECKPOINT, self._before_change)
 
-    def steady(self, parts: dict[str, Any], shape_changes: int) -> OptimizerTensors | None:
+    def find_steady_tensors(
+        self, parts: dict[str, Any], shape_changes: int
+    ) -> OptimizerTensors | None:
         """Return the tensors that a thread may copy, or None if this snapshot must block.
 
         Only an optimizer's update changes them. ``shape_changes`` counts how often the state's
@@ -106,7 +108,8 @@ class BackgroundCopier:
         """
         if not (self._split and self._split.fits(draft.arrays, draft.specs, optimizer_tensors)):
             self._split = SteadySplit(draft.arrays, draft.specs, optimizer_tensors)
-        if not self._split.is_most:  # too much of the state would have to be copied at once anyway
+        # Too much of the state would have to be copied at once anyway.
+        if not self._split.is_mostly_steady:
             return False
         self._hooks = self._hooks or self._framework.announce(self)
         if self._hooks is None:
@@ -152,8 +155,8 @@ class BackgroundCopier:
         flight.join()
         self.flight = None
         step = flight.draft.header.step
-        if flight.changed:
-            self._note_unexpected_change(flight.changed, step)
+        if flight.changed_path:
+            self._note_unexpected_change(flight.changed_path, step)
         elif isinstance(flight.error, OSError):  # a blocking copy knows what to do without memory
             self._next_copy_blocks = True
         elif flight.error:
@@ -200,7 +203,7 @@ class BackgroundCopier:
     def before_use(self, start: int, end: int) -> None:
         """Wait for the running copy if it reads any of the addresses from ``start`` to ``end``."""
         flight = self.flight
-        if flight and os.getpid() == self._owner_pid and flight.reads(start, end):
+        if flight and os.getpid() == self._owner_pid and flight.may_read_memory(start, end):
             flight.join()
 
     def before_capture(self) -> None:
@@ -225,7 +228,7 @@ class BackgroundCopier:
                 self.flight.join()
             step, guard = on_probation
             with suppress(RuntimeError):  # then the probation goes on
-                changed_path = guard.change(self._current_streams())
+                changed_path = guard.find_any_change(self._current_streams())
                 if changed_path:
                     self._note_unexpected_change(changed_path, step)
                 if before_update:

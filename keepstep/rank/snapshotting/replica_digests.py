@@ -153,7 +153,7 @@ class ReplicaDigester:
         """Publish the digests of the single arrays, and one of them all, for the current step."""
         assert self._shm is not None
         step = self._stage.job_steps
-        stage_start = self._stage.steps_elsewhere or 0
+        stage_start = self._stage.steps_of_other_stages or 0
         value = digest_bytes(json.dumps(arrays).encode())
         self._last_digest = ReplicaDigest(
             self._place.generation, step, value, occasion, fingerprinted, separate_from, stage_start

@@ -107,13 +107,15 @@ class StageSnapshotter:
         self._agreement = agreement
         self._reporter = reporter
         self.writer: SnapshotWriter | None = None
-        self.interval = SnapshotInterval(environment.snapshot_every, agreed=agreement.common)
+        self.interval = SnapshotInterval(
+            environment.snapshot_every, agreed=agreement.is_shared_by_all_ranks
+        )
         # The job's step of this stage's newest snapshot, and of its newest regular one.
         self.newest_step = 0
         self.regular_step = 0
         self.overdue = False  # a snapshot is due, but could not be taken yet
         self.is_optional = False  # training goes on if not even the first one fits
-        self.is_guarded = False  # a trainer steps down if its state cannot be saved
+        self.steps_down_on_error = False  # a trainer steps down if its state cannot be saved
         self._pin_overdue = False
         self._undecided_step: int | None = None  # step whose interval decision has not arrived yet
         self._shape_changes = 0  # writer.shape_changes when the structure was last compared
@@ -220,7 +222,9 @@ class StageSnapshotter:
             is_checkpoint_near = (
                 checkpoint_every is not None and -step % checkpoint_every <= PIN_LEAD
             )
-            self.writer.tend(is_checkpoint_near or status_page.checkpoint_request >= step)
+            self.writer.manage_third_slot(
+                is_checkpoint_near or status_page.checkpoint_request >= step
+            )
         is_periodic_checkpoint = checkpoint_every is not None and step % checkpoint_every == 0
         pin = is_periodic_checkpoint or status_page.checkpoint_request == step or self._pin_overdue
         if step == self._step_before_restart:  # storage has that one
@@ -275,7 +279,7 @@ class StageSnapshotter:
         stops_next = step + 1 in (self._agreement.stop_at, pause_step)
         return self._environment.verifies and has_capacity and stops_next
 
-    def probe(self) -> None:
+    def check_saveable(self) -> None:
         """Raise what a snapshot would raise for a state that cannot be saved."""
         shared, own = self._stage.capture()
         flatten_tree({"shared": shared, "own": own.tree()})
@@ -390,9 +394,9 @@ class StageSnapshotter:
             self._wait_for_held_step(writer)
         if not writer.accepts_snapshot(self._stage.job_steps, pin, is_last):
             return
-        if self.is_guarded and self._agreement.abandonment(self._stages.begun):
+        if self.steps_down_on_error and self._agreement.abandonment(self._stages.begun_count):
             # Another rank cannot save its state. If this one cannot either, raise our own error.
-            self.probe()
+            self.check_saveable()
             # More snapshots would overwrite the last one that all ranks have.
             raise StateError("the log of another rank says why")
         if is_last:
@@ -405,12 +409,14 @@ class StageSnapshotter:
             )
         started_at = time.perf_counter()
         optimizer_tensors = (
-            None if is_last else self.background.steady(self._stage.parts, writer.shape_changes)
+            None
+            if is_last
+            else self.background.find_steady_tensors(self._stage.parts, writer.shape_changes)
         )
         self._warn_if_copies_block()
         if optimizer_tensors and self._start_background_copy(pin, optimizer_tensors, started_at):
             return
-        if self._reporter.queue:
+        if self._reporter.device_queue:
             self._wait_for_device()
             # A restart from this snapshot never reports these steps again.
             self._reporter.settle_metrics()
@@ -436,9 +442,9 @@ class StageSnapshotter:
 
         The device still trains meanwhile, so they count as training time.
         """
-        assert self._reporter.queue is not None
+        assert self._reporter.device_queue is not None
         started_at = time.perf_counter()
-        self._reporter.queue.drain()
+        self._reporter.device_queue.drain()
         waited_s = time.perf_counter() - started_at
         self.interval.observe_backlog(waited_s)
         return waited_s
@@ -464,7 +470,7 @@ class StageSnapshotter:
                 step, *self._stages.pack(shared, own, self._stage.steps), pin, large=True
             )
         # The device may still write to a tensor in pinned host memory.
-        if draft and self._reporter.queue and has_pinned_tensor(draft.arrays):
+        if draft and self._reporter.device_queue and has_pinned_tensor(draft.arrays):
             started_at += self._wait_for_device()
         if draft is None:
             return False
@@ -540,8 +546,8 @@ class StageSnapshotter:
                 EventReason.SNAPSHOTS_DEGRADED, str(self._reported_slot_limit), text
             )
         # In any other phase, the script has left its loop.
-        if stage.watch and self._reporter.current_phase is RankPhase.STEP:
-            stage.watch.look_if_due(stage.steps, stage.parts, (shared, own))
+        if stage.unsaved_state_watch and self._reporter.current_phase is RankPhase.STEP:
+            stage.unsaved_state_watch.look_if_due(stage.steps, stage.parts, (shared, own))
 
     @contextlib.contextmanager
     def _require_capacity(self) -> Iterator[None]:

@@ -340,7 +340,7 @@ class ResumeVerifier:
             if sketch is None:
                 continue
             # A sketch of this stage may hold a newer verdict than the restored snapshot does.
-            if sketch.header.base_step > (self._stage.steps_elsewhere or 0):
+            if sketch.header.base_step > (self._stage.steps_of_other_stages or 0):
                 self._last_verification = self._last_verification or sketch.header.last_verification
             if sketch.header.base_step < self._stage.job_steps:
                 self._base_step_by_slot[slot] = sketch.header.base_step

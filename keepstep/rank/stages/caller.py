@@ -40,21 +40,21 @@ class StageCaller:
     the values of such a loop could not be read.
 
     Two fields serve states that release 0.2 has saved. ``aliases`` maps the hashes that it may have
-    used to those in ``key``. ``former`` has the place, loops and sources as it saw them.
+    used to those in ``key``. ``key_in_0_2`` has the place, loops and sources as it saw them.
     """
 
     key: StageKey
     label: str
     loops: frozenset[tuple[str, int]]
     aliases: dict[str, str] = field(default_factory=dict)
-    former: StageKey | None = None
+    key_in_0_2: StageKey | None = None
     hides_loops: bool = False
 
     def update_key(self, saved: StageKey) -> StageKey:
         """Return a saved key with today's hashes in place of those of an earlier release."""
-        if self.former and saved.place == self.former.place:
+        if self.key_in_0_2 and saved.place == self.key_in_0_2.place:
             has_no_values = self.hides_loops and not self.key.loops
-            if has_no_values or saved.loops == self.former.loops:
+            if has_no_values or saved.loops == self.key_in_0_2.loops:
                 saved = replace(saved, place=self.key.place, loops=self.key.loops)
         return replace(
             saved,
@@ -68,7 +68,11 @@ class StageCaller:
         That lets us look up a stage from another line than ``run.restore``, even outside its loops.
         """
         # If release 0.2 has saved the key, use the place as that release saw it.
-        here = self.former if self.former and self.former.sources == saved.sources else self.key
+        here = (
+            self.key_in_0_2
+            if self.key_in_0_2 and self.key_in_0_2.sources == saved.sources
+            else self.key
+        )
         return replace(saved, place=here.place, loops=saved.loops if self.key.loops else "")
 
 

@@ -139,7 +139,9 @@ def resize_stages(state: RestoredState, rank: int, world_size: int) -> tuple[lis
             )
             for same_stage in zip(*stages_per_rank, strict=True)
         ]
-    sample.complete([stage.own.parts for stage in stages], tree_by_old_rank, state.ranks.holder)
+    sample.add_missing_pieces(
+        [stage.own.parts for stage in stages], tree_by_old_rank, state.ranks.holder
+    )
     return stages, saving_stage_indices[0]
 
 

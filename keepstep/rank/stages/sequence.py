@@ -180,7 +180,7 @@ class StageSequence:
         return self._current_index + 1
 
     @property
-    def has_others(self) -> bool:
+    def has_other_stages(self) -> bool:
         return len(self._stages) > 1
 
     @property
@@ -197,7 +197,7 @@ class StageSequence:
         )
 
     @property
-    def begun(self) -> int:
+    def begun_count(self) -> int:
         """The number of stages that have begun in this start. All ranks count alike."""
         return len(self._handover.used)
 
@@ -596,7 +596,7 @@ class StageSequence:
             return
         if saved is not None and saved.finished:
             print(f"keepstep: {self._format_for_stage(REPLAYED)}", flush=True)
-        elif saved is None and self.has_others:
+        elif saved is None and self.has_other_stages:
             self._warn_for_stage(EventReason.STAGE_STARTED, STARTED)
             for index, stage in enumerate(self._stages):
                 if index in self._handover.used or stage.finished or self._has_finished(stage.key):

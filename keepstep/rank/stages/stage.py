@@ -81,12 +81,13 @@ class TrainingStage:
         self._warn = reporter.warn
         self._warn_unsaved = partial(self._warn, EventReason.STATE_NOT_SAVED)
         self.job_steps = job_steps
-        self.steps_elsewhere: int | None = None  # those of other stages; None until this one begins
+        # Those of other stages; None until this one begins.
+        self.steps_of_other_stages: int | None = None
         self.stepped = False  # the stage has made a step in this process
-        self.step_ended: float | None = None  # seconds of ``perf_counter``
+        self.last_step_ended_at: float | None = None  # seconds of ``perf_counter``
         # The script has read ``run.steps`` before ``run.restore``. Our own code reads
         # ``TrainingStage.steps`` there.
-        self.asked_step = False
+        self.script_read_steps_early = False
         self.elastic = False
         self.memory: dict[str, Any] = {}  # for trainers; not saved
         self.unsampled_parts: Collection[str] = ()  # too slow to read for a sketch
@@ -101,7 +102,7 @@ class TrainingStage:
         self._listeners: list[StepListener] = []
         self.settings = PartHyperparameters({})
         self.weights = WeightsWatch({})
-        self.watch: UnsavedStateWatch | None = None
+        self.unsaved_state_watch: UnsavedStateWatch | None = None
         self.feeds = BatchTrackerGroup(self._warn_unsaved)
         self.epoch_ends = EpochEndTracker({}, world_size=1)
         self.window = WindowWatch(framework, {}, self._warn_unsaved)
@@ -110,9 +111,9 @@ class TrainingStage:
     @property
     def steps(self) -> int:
         """The finished steps of this stage. See ``Run.steps``."""
-        if self.steps_elsewhere is None:
+        if self.steps_of_other_stages is None:
             return self._stages.expected_steps()
-        return self.job_steps - self.steps_elsewhere
+        return self.job_steps - self.steps_of_other_stages
 
     @property
     def delays_snapshot(self) -> bool:
@@ -161,7 +162,7 @@ class TrainingStage:
                 self._framework.reseed(saved.reseed, parts, rank)
                 self._restored_attached = saved.own.attached
         self.job_steps = self._stages.job_steps
-        self.steps_elsewhere = self.job_steps - (saved.steps if saved else 0)
+        self.steps_of_other_stages = self.job_steps - (saved.steps if saved else 0)
         parts = self._adapt_to_script(parts)
         parts = originals.put_back(parts, saved.own if saved else None)
         parts = self._refill_containers(script_parts, parts)
@@ -183,7 +184,7 @@ class TrainingStage:
 
     def watch_script(self, world_size: int) -> None:
         """Look out for state that is not saved, and for the ends of epochs."""
-        self.watch = UnsavedStateWatch(
+        self.unsaved_state_watch = UnsavedStateWatch(
             self._framework, self._warn_unsaved, self.steps, self._in_place_containers
         )
         self.epoch_ends = EpochEndTracker(self.parts, world_size)
@@ -199,8 +200,10 @@ class TrainingStage:
         relocation.copy_best_files()
         saved_settings = self.attach("settings", self.settings.state)
         # A script that has asked for the step may build its parts differently for each step.
-        if not (self.asked_step and relocation.is_same_job):
-            self.settings.load(saved_settings, not relocation.is_same_job, self.asked_step)
+        if not (self.script_read_steps_early and relocation.is_same_job):
+            self.settings.load(
+                saved_settings, not relocation.is_same_job, self.script_read_steps_early
+            )
         with restrict_pickle(SOURCES.is_imported):  # schedulers load states from that record
             return self.settings.merge(parts)
 
@@ -238,8 +241,8 @@ class TrainingStage:
     def _list_hooks(self) -> list[StepHook]:
         """Return the watchers in the order of their calls. List them again after replacing one."""
         hooks: list[StepHook] = [*self._listeners, self.weights, self.epoch_ends, self.window]
-        if self.watch:
-            hooks.append(self.watch)
+        if self.unsaved_state_watch:
+            hooks.append(self.unsaved_state_watch)
         return hooks
 
     # -- steps
@@ -276,7 +279,7 @@ class TrainingStage:
         """Warn about loops that a restart gets wrong. Call it before the first ``count_step``."""
         # Skip this outside a job, and for a trainer: its callback counts a step only after the end
         # of its epoch, so no snapshot has to wait for that.
-        if self.watch is None or self.watch.owners is not None:
+        if self.unsaved_state_watch is None or self.unsaved_state_watch.owners is not None:
             self.epoch_ends = EpochEndTracker({}, world_size=1)
             self._hooks = self._list_hooks()
             return
@@ -344,7 +347,7 @@ class TrainingStage:
         own.attached = {name: state() for name, state in self.attached.items()}
         if self.window.steps:
             own.attached[OPEN_WINDOW] = True
-        own.replaced = self._original_arrays.replaced(self._parts)
+        own.replaced = self._original_arrays.list_replaced(self._parts)
         return shared, own
 
     def warn_if_structure_changed(self) -> None:
@@ -371,8 +374,8 @@ class TrainingStage:
 
         Call it after ``run.restore``.
         """
-        if self.watch:
-            self.watch.owners = owners
+        if self.unsaved_state_watch:
+            self.unsaved_state_watch.owners = owners
 
     def reapply(self) -> None:
         """Restore a Keras job's state again, before its first step."""

@@ -65,8 +65,8 @@ class AsyncCopy:
     """The background copy of one snapshot. Create it on the training thread, under ``no_grad``.
 
     ``steady`` watches the tensors that the thread reads while training goes on. The thread calls
-    ``commit`` for a good copy. Otherwise it sets ``changed`` to the path of a tensor, or ``error``.
-    The constructor raises RuntimeError if the device has no memory for the copy.
+    ``commit`` for a good copy. Otherwise it sets ``changed_path`` to the path of a tensor, or
+    ``error``. The constructor raises RuntimeError if the device has no memory for the copy.
     """
 
     def __init__(
@@ -83,7 +83,7 @@ class AsyncCopy:
         self._arrays = steady.with_clones(draft.arrays)
         draft.arrays = []
         self.download = SideStreamCopy(draft.devices) if draft.devices else None
-        self.changed: str | None = None
+        self.changed_path: str | None = None
         self.error: BaseException | None = None
         self.stall_s = 0.0  # the time that training has lost on the host
         self.backlog_s = 0.0  # the time that the host has waited for the device
@@ -100,7 +100,7 @@ class AsyncCopy:
     def has_ended(self) -> bool:
         return self._ended.is_set()
 
-    def reads(self, start: int, end: int) -> bool:
+    def may_read_memory(self, start: int, end: int) -> bool:
         """Whether the copy may still read memory between these addresses.
 
         It is False in the copying thread, which must not wait for itself.
@@ -155,7 +155,7 @@ class AsyncCopy:
             changed_path = guard.counted_change()
             # If the other thread has finished meanwhile, the change may come from the update.
             if changed_path and not self._versions_checked.is_set():
-                self.changed = self.changed or changed_path
+                self.changed_path = self.changed_path or changed_path
         self._versions_checked.set()
 
     # -- the thread
@@ -171,7 +171,7 @@ class AsyncCopy:
             # Training's wait for a core is our fault only as far as this thread has used one.
             training_delay_s = _run_queue_seconds(training_thread_id) - delay_before_s
             self.stall_s += min(training_delay_s, time.thread_time() - cpu_before_s)
-            if is_complete and self.changed is None:
+            if is_complete and self.changed_path is None:
                 self._commit()
         except BaseException as error:
             # The training thread reports it, and would otherwise wait for ever.
@@ -188,18 +188,18 @@ class AsyncCopy:
         download = self.download
         split = guard.split
         if download:
-            download.enter()
+            download.enter_side_streams()
         # These aliases keep the memory alive, even after ``tensor.data = other``.
         aliases = [tensor.detach() for tensor in guard.tensors]
         for i, alias in zip(split.indices, aliases, strict=True):
             arrays[i] = alias
         changed_path = guard.counted_change(aliases)
         if changed_path:
-            self.changed = changed_path
+            self.changed_path = changed_path
             return False
         draft.open()
         if download:
-            arrays = download.queue(draft.parts(arrays), draft.slot.is_locked)
+            arrays = download.queue(draft.pair_with_copiers(arrays), draft.slot.is_locked)
             guard.reading, reading_after = download.fetch(guard.reading, guard.probe.read(aliases))
             self._update_released.set()
             if not download.poll(self._abandoned):
@@ -211,13 +211,15 @@ class AsyncCopy:
             reading_after = guard.probe.read(aliases, unmoved=split.is_unmoved(aliases))
             self._update_released.set()
         # torch counts a change only when it is done, so give a running one time to finish.
-        self._versions_checked.wait(split.largest / SLOWEST_WRITE)
+        self._versions_checked.wait(split.largest_bytes / SLOWEST_WRITE)
         self._check_versions_once()
         targets = draft.targets()
         reading_of_copies = guard.probe.read_copies([targets[i] for i in split.indices])
         # The values must be the same before the copy, after it, and in the slot.
-        self.changed = (
-            self.changed or guard.difference(reading_after) or guard.difference(reading_of_copies)
+        self.changed_path = (
+            self.changed_path
+            or guard.find_value_change(reading_after)
+            or guard.find_value_change(reading_of_copies)
         )
         return True
 

@@ -58,22 +58,22 @@ class SteadySplit:
             for i in can_be_probed
             if arrays[i].data_ptr() in owned_index_by_address and not arrays[i].is_inference()
         ]
-        self.others = sorted(set(range(len(specs))) - set(self.indices))
+        self.cloned_indices = sorted(set(range(len(specs))) - set(self.indices))
 
         # These lists have one item for each steady array.
         tensors = [arrays[i] for i in self.indices]
         self.paths = [specs[i].path for i in self.indices]
         self.addresses = [tensor.data_ptr() for tensor in tensors]
         self._strides = [tensor.stride() for tensor in tensors]
-        self.places = [owned_index_by_address[address] for address in self.addresses]
+        self.indices_in_owned = [owned_index_by_address[address] for address in self.addresses]
         sizes = [specs[i].size for i in self.indices]
 
         self._sorted_addresses = sorted(self.addresses)
         self._made_for = specs, owned.addresses, owned.aliased
-        self.largest = max(sizes, default=0)
+        self.largest_bytes = max(sizes, default=0)
         cloned_bytes = sum(spec.size for spec in specs) - sum(sizes)
         allowed_bytes = min(max(sum(sizes) * CLONED_SHARE, MIN_CLONED_BYTES), MAX_CLONED_BYTES)
-        self.is_most = bool(sizes) and cloned_bytes <= allowed_bytes
+        self.is_mostly_steady = bool(sizes) and cloned_bytes <= allowed_bytes
         # A write through an alias leaves the version alone, so the probe sums those tensors.
         aliased = [i for i, address in enumerate(self.addresses) if address in owned.aliased]
         self.probe = TensorProbe(tensors, summed=aliased)
@@ -82,7 +82,7 @@ class SteadySplit:
         self, arrays: Sequence[Any], specs: Sequence[LeafSpec], owned: OptimizerTensors
     ) -> bool:
         """Whether this split can serve another snapshot: the same arrays, in the same memory."""
-        if not self.is_most or (specs, owned.addresses, owned.aliased) != self._made_for:
+        if not self.is_mostly_steady or (specs, owned.addresses, owned.aliased) != self._made_for:
             return False
         return self.is_unmoved([arrays[i] for i in self.indices])
 
@@ -115,7 +115,7 @@ class MutationGuard:
         self.split = split
         self.tensors = [arrays[i] for i in split.indices]
         # A DTensor counts its changes apart from its shard's.
-        self._owners = [owned.owners[place] for place in split.places]
+        self._owners = [owned.owners[place] for place in split.indices_in_owned]
         self._versions = self._read_versions()
         self.probe = split.probe.with_all_summed(self.tensors) if whole else split.probe
         self.reading = self.probe.read(self.tensors, unmoved=True)
@@ -123,7 +123,7 @@ class MutationGuard:
     def with_clones(self, arrays: Sequence[Any]) -> list[Any]:
         """Return ``arrays`` with a clone of each one that is not steady."""
         result = list(arrays)
-        for i in self.split.others:
+        for i in self.split.cloned_indices:
             result[i] = arrays[i].clone() if hasattr(arrays[i], "clone") else arrays[i].copy()
         return result
 
@@ -143,7 +143,7 @@ class MutationGuard:
                 return path
         return None
 
-    def difference(self, reading: Sequence[torch.Tensor]) -> str | None:
+    def find_value_change(self, reading: Sequence[torch.Tensor]) -> str | None:
         """Return the path of a tensor whose values in ``reading`` differ from the first, or None.
 
         It waits for readings on a device.
@@ -153,7 +153,7 @@ class MutationGuard:
         )
         return None if index is None else self.split.paths[index]
 
-    def change(self, streams: Sequence[torch.Stream]) -> str | None:
+    def find_any_change(self, streams: Sequence[torch.Stream]) -> str | None:
         """Return the path of a tensor that has changed in any way that we can see.
 
         It reads on ``streams``, and waits for them. Raises RuntimeError without memory or a thread.
@@ -170,7 +170,7 @@ class MutationGuard:
             torch.accelerator.set_device_index(stream.device.index)
             torch.accelerator.set_stream(stream)
         with torch.no_grad():
-            return self.counted_change() or self.difference(self.probe.read(self.tensors))
+            return self.counted_change() or self.find_value_change(self.probe.read(self.tensors))
 
     def _read_versions(self) -> list[int]:
         return [

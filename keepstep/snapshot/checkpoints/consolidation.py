@@ -46,7 +46,7 @@ class ShardJoiner:
     differing: list[str] = field(default_factory=list)
     subclasses: list[str] = field(default_factory=list)
 
-    def part(self, name: str, by_rank: Sequence[SavedStage]) -> Any:
+    def join_part(self, name: str, by_rank: Sequence[SavedStage]) -> Any:
         """Return the tree of a part, given one stage as each rank saved it. Raises StateError.
 
         A part may have a replicated half, a rank-local half, or both.

@@ -9,13 +9,13 @@ import xxhash
 
 # The bytes of a block: half of a typical L2 cache, so that it is still there after it was copied.
 BLOCK = 512 * 1024
-SUM = 8  # bytes of one checksum: xxh3, 64 bits
+CHECKSUM_BYTES = 8  # bytes of one checksum: xxh3, 64 bits
 
 
 def checksums_size(image_size: int) -> int:
     """Return the bytes that the checksums of an image take."""
     blocks = (image_size + BLOCK - 1) // BLOCK
-    return blocks * SUM
+    return blocks * CHECKSUM_BYTES
 
 
 def block_checksums(data: memoryview) -> bytes:
@@ -30,5 +30,5 @@ def block_checksums(data: memoryview) -> bytes:
 
 def matches_checksums(data: memoryview, sums: bytes | memoryview, start: int = 0) -> bool:
     """Whether ``data``, the blocks of an image from byte ``start`` on, matches its ``sums``."""
-    sums_offset = start // BLOCK * SUM
+    sums_offset = start // BLOCK * CHECKSUM_BYTES
     return block_checksums(data) == sums[sums_offset : sums_offset + checksums_size(len(data))]

@@ -50,10 +50,10 @@ def summarize_rank(rank: int, tree: dict[str, Any]) -> tuple[OldRankSummary, dic
             if name in generator_names or name in own.lead
         }
         refused_keys = [key for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]
-        fixed_parts = outline.of(own.parts | dict.fromkeys(free_parts))
+        fixed_parts = outline.build(own.parts | dict.fromkeys(free_parts))
         form.append((list(free_parts), own.lead, list(own.random), refused_keys, fixed_parts))
         for value in (*free_parts.values(), *own.random.values()):
-            free_checksums.append(_checksum(_OutlineBuilder(rank).of(value)))
+            free_checksums.append(_checksum(_OutlineBuilder(rank).build(value)))
     boxes = [[list(offset), list(shape)] for _, offset, shape in outline.boxes]
     has_lead = any(own.lead for _, own in stages)
     return OldRankSummary(_checksum(form), free_checksums, boxes, has_lead), outline.pieces
@@ -67,7 +67,7 @@ class _OutlineBuilder:
         self.boxes: dict[tuple[Any, ...], int] = {}  # the index of each (layout, offset, shape)
         self.pieces: dict[SavedArray, int] = {}  # the index of each piece's box
 
-    def of(self, node: Any) -> Any:
+    def build(self, node: Any) -> Any:
         """Return plain values that are equal for two nodes if they differ only in their shards."""
         if is_sharded_node(node):
             layout = tuple(node[SHARDED]), tuple(node["placements"])
@@ -76,11 +76,11 @@ class _OutlineBuilder:
             ]
             return SHARDED, layout, pieces
         if isinstance(node, dict):
-            return type(node).__name__, [(key, self.of(value)) for key, value in node.items()]
+            return type(node).__name__, [(key, self.build(value)) for key, value in node.items()]
         if isinstance(node, list | tuple):
             if SCALARS.issuperset(map(type, node)):
                 return type(node).__name__, node
-            return type(node).__name__, [self.of(value) for value in node]
+            return type(node).__name__, [self.build(value) for value in node]
         if isinstance(node, SavedArray):
             # Without a digest, an array must not pass as equal to that of another rank.
             owner = self._rank if node.digest is None else None
@@ -134,7 +134,7 @@ class OldRankSample:
                 chosen.append(next(differing, representative))
         self.ranks = list(dict.fromkeys(chosen))
 
-    def complete(
+    def add_missing_pieces(
         self, joined: Any, trees: dict[int, Any], holder: Callable[[int], ArraySource]
     ) -> None:
         """Give the shards in ``joined`` the pieces of the old ranks outside the sample too.

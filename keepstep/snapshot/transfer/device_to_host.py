@@ -70,7 +70,7 @@ def _queue_copies(parts: SectionCopies, devices: set[torch.device], is_locked: b
     for arrays, copier in parts:
         part_start = len(result)
         result += arrays
-        for i, target in copier.missing(arrays).items():
+        for i, target in copier.find_missing(arrays).items():
             if getattr(arrays[i], "device", None) in devices:
                 # torch would apply a pending negation on the host, before the bytes arrive.
                 result[part_start + i] = target.copy_(
@@ -95,7 +95,7 @@ class SideStreamCopy:
         self._done_events: dict[torch.device, torch.Event] = {}
         self.holds: dict[torch.Stream, tuple[torch.Event, torch.Event]] = {}
 
-    def enter(self) -> None:
+    def enter_side_streams(self) -> None:
         """Move this thread to the side streams, for good."""
         for device, ready in self._start_events.items():
             self._torch.accelerator.set_device_index(device.index)  # a new thread would start GPU 0
@@ -161,7 +161,10 @@ class PageLock:
         self.is_locked = False
         version = sys.modules["torch"].version
         # ``torch.version`` has an attribute for the vendor that torch was built for.
-        vendor = next((row for row in vendors.VENDORS if getattr(version, row.build, None)), None)
+        vendor = next(
+            (row for row in vendors.VENDORS if getattr(version, row.torch_version_attribute, None)),
+            None,
+        )
         if vendor is None:
             return
         # A failure stays in the thread's "last error", and torch would raise it at the script's

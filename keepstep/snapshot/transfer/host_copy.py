@@ -18,7 +18,7 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from keepstep.snapshot.formats.blocks import BLOCK, SUM, block_checksums
+from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES, block_checksums
 from keepstep.snapshot.formats.layout import LARGE, SafetensorsLayout
 from keepstep.snapshot.transfer.fingerprint import fingerprint_tensors
 from keepstep.snapshot.transfer.frozen_arrays import ArrayContent, FrozenArrayDetector
@@ -63,7 +63,7 @@ class _ImageChecksums:
         self._hashed_bytes = 0
         self._sums = bytearray()
 
-    def filled(self, end: int) -> None:
+    def hash_up_to(self, end: int) -> None:
         """Hash the whole blocks before byte ``end``, up to which the image is now filled."""
         end -= end % BLOCK
         if end > self._hashed_bytes:
@@ -80,7 +80,8 @@ class ArrayCopier:
     ``copy`` takes arrays in the order of ``specs``.
 
     ``targets`` has the view that each array goes to, by index. Pass that view instead of an array
-    that is already there. ``written`` counts the bytes of arrays that the last copy had to write.
+    that is already there. ``written_bytes`` counts the bytes of arrays that the last copy had to
+    write.
     """
 
     def __init__(
@@ -103,10 +104,10 @@ class ArrayCopier:
         self._image_contents: dict[
             int, ArrayContent
         ] = {}  # what the last copy left in the image, by index
-        # ``missing`` sets these two for the next copy.
+        # ``find_missing`` sets these two for the next copy.
         self._fingerprints: dict[int, Hashable] = {}
         self._already_in_image: set[int] = set()
-        self.written = 0
+        self.written_bytes = 0
 
     def _plan_batches(
         self, base: int, specs: Sequence[LeafSpec], layout: SafetensorsLayout
@@ -137,7 +138,7 @@ class ArrayCopier:
             views.append(view)
         return batches
 
-    def missing(self, arrays: Sequence[Any]) -> dict[int, Any]:
+    def find_missing(self, arrays: Sequence[Any]) -> dict[int, Any]:
         """Return ``targets`` without the tensors on accelerators that the image holds already.
 
         Pass those to ``copy`` as they are. This reads frozen tensors on the current stream, and
@@ -169,7 +170,7 @@ class ArrayCopier:
         fingerprints = self._fingerprints
         self._already_in_image = set()
         self._fingerprints = {}
-        self.written = 0
+        self.written_bytes = 0
         with torch.no_grad() if torch is not None else contextlib.nullcontext():
             sums, contents = self._fill_image(arrays, skipped)
             # Hashing has shown whether the image still holds the skipped tensors.
@@ -207,10 +208,10 @@ class ArrayCopier:
         for batch in self._batches:
             if isinstance(batch, _SmallArrays):
                 _copy_small(batch, arrays)
-                self.written += batch.end - batch.start
+                self.written_bytes += batch.end - batch.start
             elif batch.index not in skipped:
                 self._copy_large(batch, arrays[batch.index], checksums)
-            checksums.filled(batch.end)
+            checksums.hash_up_to(batch.end)
         sums = checksums.result()
         return sums, {
             batch.index: self._identify_content(batch, sums)
@@ -226,7 +227,7 @@ class ArrayCopier:
         """
         blocks_start = min(large.start + -large.start % BLOCK, large.end)  # rounded up
         blocks_end = max(large.end - large.end % BLOCK, blocks_start)  # rounded down
-        middle = sums[blocks_start // BLOCK * SUM : blocks_end // BLOCK * SUM]
+        middle = sums[blocks_start // BLOCK * CHECKSUM_BYTES : blocks_end // BLOCK * CHECKSUM_BYTES]
         head = block_checksums(self._view[large.start : blocks_start])
         tail = block_checksums(self._view[blocks_end : large.end])
         return ArrayContent((large.start, large.end), middle + head + tail)
@@ -244,15 +245,15 @@ class ArrayCopier:
             end = min(block + BLOCK, large.end)
             size = end - start
             if source_address is None:
-                self.written += size
+                self.written_bytes += size
             else:
                 target = self._address + start
                 source = source_address + start - large.start
                 is_unchanged = may_be_frozen and _memcmp(target, source, size) == 0
                 if not is_unchanged:
                     ctypes.memmove(target, source, size)
-                    self.written += size
-            checksums.filled(end)
+                    self.written_bytes += size
+            checksums.hash_up_to(end)
 
 
 def _copy_small(group: _SmallArrays, arrays: Sequence[Any]) -> None:

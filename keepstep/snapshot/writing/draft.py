@@ -18,7 +18,7 @@ class SnapshotDraft:
     ``arrays`` are live, those of the shared part first.
     Nothing happens to the slot until ``open``, which any thread may call.
 
-    ``cold``: memory had to be reserved or page-locked. ``written`` counts bytes.
+    ``cold``: memory had to be reserved or page-locked. ``written_bytes`` counts bytes.
     """
 
     def __init__(
@@ -37,26 +37,28 @@ class SnapshotDraft:
         self.specs = plan.shared.specs + plan.own.specs
         self.devices = devices_of(arrays)
         self.cold = False
-        self.written = 0
+        self.written_bytes = 0
 
     def open(self) -> None:
         """Reserve the slot and mark it as WRITING. Raises OSError if shared memory is full."""
         self.cold = self.slot.reserve(self.header.end, self._plan, self.devices)
         self.slot.begin(self.header)
 
-    def parts(self, arrays: Sequence[Any]) -> list[tuple[Sequence[Any], ArrayCopier]]:
+    def pair_with_copiers(self, arrays: Sequence[Any]) -> list[tuple[Sequence[Any], ArrayCopier]]:
         """Split ``arrays`` into the shared and the own part, and return each with its copier."""
         shared_count = len(self._plan.shared.specs)
         shared_copier, own_copier = self.slot.copiers
         return [(arrays[:shared_count], shared_copier), (arrays[shared_count:], own_copier)]
 
     def fill(self, arrays: Sequence[Any]) -> None:
-        self.written = self.slot.fill([part for part, _ in self.parts(arrays)], self._texts)
+        self.written_bytes = self.slot.fill(
+            [part for part, _ in self.pair_with_copiers(arrays)], self._texts
+        )
 
     def targets(self) -> list[Any]:
         """Return the place of each array in the slot; None for an empty one."""
         return [
             copier.targets.get(i)
-            for specs, copier in self.parts(self.specs)
+            for specs, copier in self.pair_with_copiers(self.specs)
             for i in range(len(specs))
         ]

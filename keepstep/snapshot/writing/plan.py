@@ -34,7 +34,7 @@ class SectionPlan:
     text: str  # the description without scalars and frozen arrays
     # By index: the earlier array that is the same tensor. Only that one is written.
     tied: dict[int, int]
-    large: tuple[str, ...]  # paths of the large arrays that this rank writes
+    large_paths: tuple[str, ...]  # paths of the large arrays that this rank writes
     frozen: FrozenArrayDetector
 
     def read(self, tree: Any) -> tuple[list[Any], list[Any]] | None:
@@ -78,7 +78,7 @@ class SlotPlan:
         maybe_frozen = [
             path
             for part in (self.shared, self.own)
-            for path in part.large
+            for path in part.large_paths
             if path not in part.frozen.changing
         ]
         shared_text = self.shared.describe(shared_scalars)
@@ -93,7 +93,7 @@ class SlotPlan:
         frozen_paths = [
             path
             for part in (self.shared, self.own)
-            for path in part.large
+            for path in part.large_paths
             if path in part.frozen.paths
         ]
         return (own_text[: own_text.rindex(_FROZEN)] + _encode_frozen_suffix(frozen_paths)).ljust(
@@ -129,7 +129,7 @@ def plan_section(
         layout=plan_layout(our_specs),
         text=text,
         tied=tied,
-        large=tuple(spec.path for spec in our_specs if spec.size >= LARGE),
+        large_paths=tuple(spec.path for spec in our_specs if spec.size >= LARGE),
         frozen=frozen,
     )
     return plan, (arrays, scalars)

@@ -185,7 +185,11 @@ class SlotFile:
         shared_xxh3 = self._write_description(shared_place, shared_sums + shared_text)
         own_xxh3 = self._write_description(own_place, own_sums + own_text)
         self.header = replace(header, shared_xxh3=shared_xxh3, own_xxh3=own_xxh3)
-        return sum(copier.written for copier in self.copiers) + header.shared_text + header.own_text
+        return (
+            sum(copier.written_bytes for copier in self.copiers)
+            + header.shared_text
+            + header.own_text
+        )
 
     def _write_description(self, place: slice, description: bytes) -> int:
         """Write a part's description, and return the checksum of what the slot then holds."""

@@ -250,7 +250,11 @@ class SnapshotWriter:
         """Copy a draft now, and commit it. Raises OSError if shared memory is full."""
         draft.open()
         if draft.devices:
-            draft.fill(copy_to_host(draft.parts(draft.arrays), draft.devices, draft.slot.is_locked))
+            draft.fill(
+                copy_to_host(
+                    draft.pair_with_copiers(draft.arrays), draft.devices, draft.slot.is_locked
+                )
+            )
         else:
             draft.fill(draft.arrays)
         self.commit(draft)
@@ -265,7 +269,7 @@ class SnapshotWriter:
         elif self._neighbor is not None:
             self._neighbor.send(draft.slot.own_message())
         self.newest = draft.header.step
-        self.bytes_written = draft.written
+        self.bytes_written = draft.written_bytes
 
     def _admit(self, size: int) -> None:
         """Lower ``limit`` to the slots of ``size`` bytes that fit, and drop those beyond it.
@@ -303,7 +307,7 @@ class SnapshotWriter:
         ]
         return sorted(free, key=lambda slot: (slot.header.complete, slot.header.sequence))
 
-    def tend(self, pin_is_near: bool) -> None:
+    def manage_third_slot(self, pin_is_near: bool) -> None:
         """Give a large state a third slot from shortly before a checkpoint until that is written.
 
         Call it between snapshots.

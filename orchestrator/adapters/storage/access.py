@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from keepstep.client.errors import SettingsError
-from orchestrator.adapters.storage.location_check import MARKS
+from orchestrator.adapters.storage.location_check import MARKERS_FOLDER
 from orchestrator.core.access.isolation import IsolationSupport
 from workers.storage.folders import local_path
 from workers.system.private_files import (
@@ -24,7 +24,7 @@ from workers.system.private_files import (
 )
 from workers.system.unix_users import CODE_FOLDERS, MOVE_CODE, MOVE_STORAGE
 
-FOLDERS = ("jobs", "bundles", "uploads", MARKS)
+FOLDERS = ("jobs", "bundles", "uploads", MARKERS_FOLDER)
 # What the Unix users of projects need. Each job's folder is closed, and only those who know the
 # hash of a bundle or upload can name it. The sticky bit tells such a folder from one that is open
 # by accident.

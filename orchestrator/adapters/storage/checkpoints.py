@@ -45,7 +45,7 @@ class StoredCheckpoints:
         self._listings = BoundedExecutor(READERS)
         self._cleanups = BoundedExecutor()
 
-    def unusable(self, url: str) -> str | None:
+    def explain_unusable(self, url: str) -> str | None:
         """Return why ``url`` cannot be used as storage, with the remedy; None: no problem found."""
         return self._call_storage(lambda: find_url_problem(url), self._submit_checks)
 
@@ -92,7 +92,7 @@ class StoredCheckpoints:
             raise Unavailable(f"{url}: {problem}")
         return problem.text if problem is not None else None
 
-    def listed(self, url: str, *, expected: bool) -> dict[str, CheckpointRecord | None]:
+    def list_records(self, url: str, *, expected: bool) -> dict[str, CheckpointRecord | None]:
         """Return the record of each committed checkpoint in a job's folder, by URL.
 
         A record is None if its manifest is unreadable. ``expected``: the job is known to have
@@ -105,7 +105,7 @@ class StoredCheckpoints:
             records = {
                 checkpoint.url: checkpoint.record
                 for checkpoint in catalog.list_checkpoints(url, scan=True, deadline=deadline)
-                if checkpoint.manifest
+                if checkpoint.has_manifest
             }
             if not records and not catalog.has_ever_committed(url):
                 require_mounted(url, is_claimed=expected)

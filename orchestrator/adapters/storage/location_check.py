@@ -13,7 +13,7 @@ from orchestrator.adapters.db.store import SqlStore
 from workers.storage.folders import open_folder
 
 _log = logging.getLogger(__name__)
-MARKS = "installations"
+MARKERS_FOLDER = "installations"
 
 
 def require_home(store: SqlStore, url: str) -> None:
@@ -37,7 +37,7 @@ def require_files(store: SqlStore, url: str) -> None:
     if store.storage() == url and not _still_has_marker(url, mark):
         raise SettingsError(
             f"storage: {url} does not hold the files of this database's jobs; put them back first, "
-            f"or create an empty file {url}/{MARKS}/{mark} to continue without them"
+            f"or create an empty file {url}/{MARKERS_FOLDER}/{mark} to continue without them"
         )
     require_home(store, url)
 
@@ -48,14 +48,14 @@ def require_marker(store: SqlStore, url: str) -> None:
     if store.storage() == url and not _has_marker(url, mark):
         raise OSError(
             f"{url} is probably not mounted. Mount it. "
-            f"If its files were deleted, create an empty file {url}/{MARKS}/{mark}"
+            f"If its files were deleted, create an empty file {url}/{MARKERS_FOLDER}/{mark}"
         )
 
 
 def _adopt_storage(store: SqlStore, url: str) -> None:
     """Mark ``url`` as this database's storage. If it is unavailable, the next start tries again."""
     try:
-        open_folder(url).child(MARKS).write(store.installation(), [])
+        open_folder(url).child(MARKERS_FOLDER).write(store.installation(), [])
     except Exception as error:  # storage drivers raise anything
         _log.warning(
             "storage: cannot write a marker file to %s; the next start tries again: %s", url, error
@@ -85,14 +85,14 @@ def _switch_storage(store: SqlStore, old_url: str, url: str) -> None:
         raise SettingsError(
             f"storage: active jobs have their files in {old_url}, not in {url}; "
             f"set KEEPSTEP_STORAGE={old_url}, or move all its files to {url}, "
-            f"or create an empty file {url}/{MARKS}/{mark} to continue without them"
+            f"or create an empty file {url}/{MARKERS_FOLDER}/{mark} to continue without them"
         )
     _log.warning("storage: files of ended jobs are in %s, which this server does not use", old_url)
     _adopt_storage(store, url)
 
 
 def _has_marker(url: str, mark: str) -> bool:
-    return open_folder(url).child(MARKS).size(mark) is not None
+    return open_folder(url).child(MARKERS_FOLDER).size(mark) is not None
 
 
 def _still_has_marker(url: str, mark: str) -> bool:

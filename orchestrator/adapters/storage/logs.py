@@ -27,8 +27,8 @@ from workers.logs.timestamps import SUFFIX, read_times
 from workers.storage.folders import LocalFolder, RemoteFolder, StoredFile, open_folder
 
 # Limits for the logs of a job's preparation.
-MOST_FILES = 200  # the newest; each start of an agent writes one
-LARGEST_FILE = 2 << 20  # a job can put anything there
+MAX_PREPARATION_LOGS = 200  # the newest; each start of an agent writes one
+MAX_PREPARATION_LOG_BYTES = 2 << 20  # a job can put anything there
 
 ATTEMPT = re.compile(r"a(\d{1,9})")
 GENERATION = re.compile(r"g(\d{1,9})")
@@ -37,7 +37,7 @@ TAIL_BLOCK = 64 * 1024
 LONGEST_LINE = 64 * 1024  # bytes; longer lines are split
 # First bytes of a part; they identify it together with its inode, because file systems reuse
 # inodes.
-HEAD = 64
+HEAD_BYTES = 64
 T = TypeVar("T")
 
 
@@ -119,7 +119,7 @@ class LogPosition:
 
 def _build_position(part: LogFile, offset: int, head: bytes | None = None) -> LogPosition:
     """Return the position at ``offset`` in a part. ``head``: its first bytes, if already read."""
-    head_bytes = min(HEAD, offset)
+    head_bytes = min(HEAD_BYTES, offset)
     head = part.slice(0, head_bytes) if head is None else head[:head_bytes]
     return LogPosition(f"{part.ident}x{zlib.crc32(head):x}", offset)
 
@@ -208,7 +208,7 @@ def read_log(parts: Sequence[LogFile], after: LogPosition | None, limit: int) ->
     heads = {}
     for index, part in enumerate(parts[first_index:], first_index):
         # Read the head first. If the part moves after that, we read nothing from it.
-        heads[index] = part.slice(0, HEAD) if offset < part.size else None
+        heads[index] = part.slice(0, HEAD_BYTES) if offset < part.size else None
         piece = part.slice(offset, min(limit - len(data), part.size - offset))
         data += piece
         if offset + len(piece) < part.size:
@@ -226,7 +226,7 @@ def _locate_position(parts: Sequence[LogFile], after: LogPosition) -> tuple[int,
         if after.ident.startswith(f"{part.ident}x") and after.offset <= part.size:
             if part is parts[-1] and after.offset == part.size:
                 return index, after.offset  # at the end, the usual case when a log is followed
-            head_bytes = min(HEAD, after.offset)
+            head_bytes = min(HEAD_BYTES, after.offset)
             head = part.slice(0, head_bytes)
             # A head that is too short means that the part was rotated after it was listed.
             if len(head) < head_bytes or _build_position(part, after.offset, head) == after:
@@ -344,11 +344,9 @@ def read_preparation_log(storage_url: str) -> Generator[bytes]:
     """Yield the logs of all nodes and attempts as UTF-8, oldest first. Raises OSError."""
     folder = open_folder(storage_url).child(PREPARATION_LOGS)
     names = sorted(file.name for file in folder.files() if file.name.endswith(".log"))
-    yield (
-        f"[keepstep: {len(names) - MOST_FILES} older logs are only in {folder.url}]\n".encode()
-        if len(names) > MOST_FILES
-        else b""
-    )
-    for name in names[-MOST_FILES:]:
+    omitted = len(names) - MAX_PREPARATION_LOGS
+    notice = f"[keepstep: {omitted} older logs are only in {folder.url}]\n" if omitted > 0 else ""
+    yield notice.encode()
+    for name in names[-MAX_PREPARATION_LOGS:]:
         with folder.open(name) as file:
-            yield file.read(LARGEST_FILE).decode(errors="replace").encode()
+            yield file.read(MAX_PREPARATION_LOG_BYTES).decode(errors="replace").encode()

@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from orchestrator.adapters.storage.location_check import MARKS
+from orchestrator.adapters.storage.location_check import MARKERS_FOLDER
 from orchestrator.core.model.entities import Node, NodeState
 from orchestrator.core.nodes.shared_storage import StorageProof
 from workers.contract.health import CheckStatus
@@ -177,7 +177,7 @@ def challenge_node(url: str, ask: Callable[[str], str | None]) -> str | None:
         if why.startswith("DISK_FULL"):  # the node has seen our file
             raise StorageUnusable("it is full")
         # Fails on a bare mount point, and if an outage began meanwhile.
-        require_writable(f"{url.rstrip('/')}/{MARKS}")
+        require_writable(f"{url.rstrip('/')}/{MARKERS_FOLDER}")
     return why
 
 

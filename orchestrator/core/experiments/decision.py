@@ -44,7 +44,7 @@ class ExperimentView:
     counts: dict[JobState, int]
     active: Sequence[MemberObservation] = ()
     due: Sequence[MemberObservation] = ()  # the first ``max_parallel``
-    everyone: Sequence[ExperimentMember] = ()  # only for a sweep, while none is active or due
+    all_members: Sequence[ExperimentMember] = ()  # only for a sweep, while none is active or due
     scores: Mapping[int, MemberScore] = field(default_factory=dict)
     trials: Mapping[str, TrialResult] = field(default_factory=dict)
     cluster: ClusterReliability = field(default_factory=ClusterReliability)
@@ -78,4 +78,4 @@ class ExperimentDecision:
     kills: dict[str, int] = field(default_factory=dict)  # job id -> rank
     events: list[JobEvent] = field(default_factory=list)
     findings: Findings | None = None
-    cancels: bool = False  # all members that have not ended
+    cancels_members: bool = False  # all members that have not ended

@@ -44,11 +44,11 @@ def format_cell(value: object) -> str:
     return str(value)
 
 
-def share(value: float | None) -> str | None:
+def format_share(value: float | None) -> str | None:
     """Format a share from 0 to 1 as a percentage. None stays None, which a table shows as "-"."""
     return format_percent(value) or None
 
 
-def duration(seconds: float | None) -> str | None:
+def format_seconds(seconds: float | None) -> str | None:
     """Format a duration. None stays None, which a table shows as "-"."""
     return format_duration(seconds) or None

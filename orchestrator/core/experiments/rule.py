@@ -59,7 +59,7 @@ def decide_experiment(
         else:
             study.advance_study(job, experiment, decision, may_start, now)
     have_all_ended = all(state.final for state in experiment.counts)
-    decision.cancels = decision.state.ending is not None and not have_all_ended
+    decision.cancels_members = decision.state.ending is not None and not have_all_ended
     state, reason, message = _derive_status(job, experiment, decision, hold)
     if (state, reason) != (job.state, job.reason):
         decision.events.append(JobEvent(job.id, now, str(reason), message))
@@ -87,7 +87,7 @@ def _derive_status(
     ending = decision.state.ending
     summary = summarize_members(job, decision.state)
     if ending is not None:
-        if not decision.cancels:  # all members have ended
+        if not decision.cancels_members:  # all members have ended
             return ending.state, ending.reason, ending.message or f"cancelled; {summary}"
         if ending.state is _S.CANCELLED:
             return _S.CANCELLING, Reason.CANCEL_REQUESTED, f"cancel requested; {summary}"

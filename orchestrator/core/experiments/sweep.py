@@ -96,8 +96,8 @@ def advance_sweep(
         still_active = len(experiment.active) - len(moves.members)  # less those just settled
         free_places = min(MOST_STARTS, sweep.max_parallel - still_active)
         _start_members(job, experiment.due, free_places, moves)
-    elif experiment.everyone and not unstarted:
-        _judge_rung(job, sweep, experiment.everyone, moves, now)
+    elif experiment.all_members and not unstarted:
+        _judge_rung(job, sweep, experiment.all_members, moves, now)
 
 
 def _settle_member(

@@ -8,7 +8,12 @@ from typing import Any
 from keepstep.common.formatting.units import format_money
 from keepstep.schemas import Chart, Findings, Table
 from orchestrator.core.experiments.decision import MemberObservation
-from orchestrator.core.experiments.findings import build_findings, build_line, build_table, share
+from orchestrator.core.experiments.findings import (
+    build_findings,
+    build_line,
+    build_table,
+    format_share,
+)
 from orchestrator.core.experiments.sweep import list_rung_steps
 from orchestrator.core.experiments.trials import TrialCurve
 from orchestrator.core.ledger.totals import LedgerTotals
@@ -109,7 +114,7 @@ def _write_notes(job: Job, shown_count: int, steps_run: float) -> list[str]:
         )
         notes.append(
             f"It has run {steps_run:,.0f} steps, "
-            f"{share(steps_run / max(1, steps_without_halving))} of a full sweep."
+            f"{format_share(steps_run / max(1, steps_without_halving))} of a full sweep."
         )
     return notes
 

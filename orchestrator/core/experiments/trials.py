@@ -112,7 +112,7 @@ class TrialResult:
         return read_facts(self.log)
 
     @property
-    def hourly(self) -> float | None:
+    def hourly_price(self) -> float | None:
         """The price per hour of its nodes; None unless all have one."""
         cost = self.totals.cost()
         held_s = self.totals.held_s
@@ -311,7 +311,7 @@ class MedianRange(NamedTuple):
     def of(cls, values: Sequence[float]) -> MedianRange:
         return cls(median(values), min(values), max(values))
 
-    def times(self, factor: float) -> MedianRange:
+    def scaled_by(self, factor: float) -> MedianRange:
         return MedianRange(*(factor * each for each in self))
 
     def plus(self, amount: float) -> MedianRange:

@@ -57,15 +57,14 @@ BOOKING_INTERVAL_S = 30.0  # between two bookings of a job that has no other new
 # per pass.
 MAX_UNPOSTED_S = 5.0
 UNWATCHED_START_S = 15.0  # the most that counts for starting a coordinator while no server watches
-GUESS_FINAL_AFTER_S = (
-    6 * HOUR
-)  # older guesses of a coordinator become final, so that few periods stay open
+# Older guesses of a coordinator become final, so that few periods stay open.
+GUESS_FINAL_AFTER_S = 6 * HOUR
 DRIFT_S = 300.0  # how far an honest timesheet from storage may disagree with the server
 # An honest timesheet may lag this far behind the watched time, because of slow reports or clocks.
 SHORTFALL_S = 60.0
 SHORTFALL_SHARE = 0.001
 MAX_SHEET_NUMBER = 2**53  # a timesheet from storage with a larger number is ignored
-HOLDING = (AttemptState.PLANNED, AttemptState.ACTIVE, AttemptState.ENDING)
+BILLED_STATES = (AttemptState.PLANNED, AttemptState.ACTIVE, AttemptState.ENDING)
 
 
 def book_time(
@@ -93,7 +92,7 @@ def book_time(
     if before is None or before.number != attempt.number:
         return replace(step, attempt=replace(attempt, meter=_start_meter(attempt, nodes, now)))
     old_meter = before.meter
-    if old_meter is None or view is None or before.state not in HOLDING:
+    if old_meter is None or view is None or before.state not in BILLED_STATES:
         return step
     if not (at_once or step.changed or abs(now - old_meter.read_at) >= BOOKING_INTERVAL_S):
         return step
@@ -184,7 +183,7 @@ def unposted_s(attempt: Attempt, now: float) -> float:
     server, only the group's next report can tell.
     """
     meter = attempt.meter
-    if meter is None or attempt.state not in HOLDING:
+    if meter is None or attempt.state not in BILLED_STATES:
         return 0.0
     metered_s = max(0.0, _posting_lag_s(attempt, meter))
     since_reading_s = max(0.0, now - meter.read_at)

@@ -37,7 +37,7 @@ def catch_up_job(
             ended_at=now,
         )
         give_up_verdicts(decision)
-        return decision.step()
+        return decision.build_update()
     resources = job.spec.resources
     newest = Attempt(
         job_id=job.id,
@@ -54,7 +54,7 @@ def catch_up_job(
         ended_at=now,
     )
     decision.new_attempt(newest)
-    decision.learn(
+    decision.update_job(
         attempt=number,
         generation=max(job.generation, generation),
         unreachable_since=None,
@@ -67,4 +67,4 @@ def catch_up_job(
             "waiting for nodes after `keepstep db restore`; "
             "it continues from its newest checkpoint",
         )
-    return decision.step()
+    return decision.build_update()

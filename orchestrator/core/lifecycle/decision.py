@@ -27,8 +27,8 @@ _ENDED_BY_SERVER = (Reason.GROUP_LOST, Reason.RUN_TIMEOUT)
 class JobDecision:
     """Collects the changes, events and actions while the rules decide about one job.
 
-    ``step`` returns the result. ``reported_texts`` are texts that the job itself has written. A
-    message that quotes one of them gets the attempt as its source, not the server.
+    ``build_update`` returns the result. ``reported_texts`` are texts that the job itself has
+    written. A message that quotes one of them gets the attempt as its source, not the server.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class JobDecision:
                 f"{self.job.id}: {old} must not become {state} ({reason}: {message})"
             )
         if (self.job.state, self.job.reason) != (state, str(reason)):
-            self.tell(str(reason), message)
+            self.add_event(str(reason), message)
         self.job = _replace_if_changed(
             self.job,
             state=state,
@@ -102,18 +102,18 @@ class JobDecision:
         )
         self._attempt = attempt
 
-    def learn(self, **facts: Any) -> None:
+    def update_job(self, **facts: Any) -> None:
         """Update fields of the job other than its state."""
         self.job = _replace_if_changed(self.job, **facts)
 
-    def learn_attempt(self, **facts: Any) -> None:
+    def update_attempt(self, **facts: Any) -> None:
         """Update fields of the attempt other than its state."""
         self._attempt = replace(self.attempt, **facts)
 
     def add_action(self, action: ReconcilerAction) -> None:
         self._actions.append(action)
 
-    def tell(self, reason: str, message: str) -> None:
+    def add_event(self, reason: str, message: str) -> None:
         """Add an event to the job."""
         number = self._attempt.number if self._attempt is not None else None
         source = self._find_source(message)
@@ -140,11 +140,11 @@ class JobDecision:
         self._pruned += pruned
         self._checks += checks
 
-    def look_again(self, at: float) -> None:
+    def decide_again_at(self, at: float) -> None:
         """Decide again at ``at`` (Unix seconds), even if nothing changes."""
         self._deadlines.append(at)
 
-    def step(self) -> JobUpdate:
+    def build_update(self) -> JobUpdate:
         """Return all that was decided, as one update to save and act on."""
         has_records = bool(
             self._events or self._incidents or self._checkpoints or self._pruned or self._checks

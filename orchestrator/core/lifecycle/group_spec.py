@@ -107,7 +107,9 @@ def build_group_spec(job: Job, attempt: Attempt, roots: StorageLayout) -> GroupS
         committed_step=job.stored_step or 0,
         origin=job.origin,
         follows_failure=bool(job.open_incidents),
-        inherits=(job.turn.kept.attempt, job.turn.kept.generation) if job.turn.kept else None,
+        inherits=(job.turn.kept_site.attempt, job.turn.kept_site.generation)
+        if job.turn.kept_site
+        else None,
         roles=spec.roles.by_rank if spec.roles else (),
         runtime=None if spec.runtime is None else _convert_section(RuntimeSpec, spec.runtime),
         inputs=tuple(

@@ -72,7 +72,7 @@ def _describe_loss(decision: JobDecision) -> str:
     remark = ""
     if decision.job.best_step is not None and decision.job.attempt:
         remark = unsaved_remark(decision.job, decision.attempt)
-    if decision.job.turn.kept is None:
+    if decision.job.turn.kept_site is None:
         return remark
     return (
         f"; all steps after step {decision.job.stored_step or 0} were only in the nodes' memory, "
@@ -101,7 +101,7 @@ def place_job(
     )
     decision.new_attempt(new_attempt)
     _close_suspension(decision)
-    decision.learn(turn=replace(job.turn, claim=None))
+    decision.update_job(turn=replace(job.turn, claim=None))
     names = ", ".join(node.label for node in placement.nodes)
     decision.set_job_state(
         JobState.STARTING,
@@ -110,7 +110,7 @@ def place_job(
         attempt=new_attempt.number,
     )
     decision.add_action(plan_group_creation(decision.job, new_attempt, roots))
-    return decision.step()
+    return decision.build_update()
 
 
 def keep_waiting(
@@ -127,10 +127,10 @@ def keep_waiting(
         waiting.message,
         estimated_start_at=waiting.estimated_start_at,
     )
-    decision.learn(turn=replace(job.turn, claim=waiting.claim))
+    decision.update_job(turn=replace(job.turn, claim=waiting.claim))
     if deadline is not None:
-        decision.look_again(deadline)
-    return decision.step()
+        decision.decide_again_at(deadline)
+    return decision.build_update()
 
 
 def saved_explanation(job: Job) -> tuple[object, ...]:
@@ -146,7 +146,7 @@ def wait_for_stray_group(job: Job, attempt: Attempt | None, problem: str, now: f
         "the job waits, and KeepStep tries again"
     )
     decision.set_job_state(job.state, Reason.NOT_REMOVED, text)
-    return decision.step()
+    return decision.build_update()
 
 
 def suspend_job(decision: JobDecision, text: str) -> None:
@@ -173,7 +173,7 @@ def keep_held(decision: JobDecision, hold: JobHold) -> None:
     """Suspend the job, or keep it suspended, and say what would resume it."""
     if decision.job.state is not JobState.SUSPENDED:
         _close_suspension(decision)
-        decision.learn(suspended_at=decision.now, turn=replace(decision.job.turn, claim=None))
+        decision.update_job(suspended_at=decision.now, turn=replace(decision.job.turn, claim=None))
     is_at_rung = decision.job.attempt and decision.attempt.reason == Reason.AT_RUNG
     save_problem = decision.attempt.message if is_at_rung else ""
     parts = (
@@ -191,7 +191,7 @@ def requeue_job(decision: JobDecision) -> None:
     It keeps its age, and its run time stands still.
     """
     if decision.attempt.reason == Reason.TOO_FEW_NODES:
-        decision.learn(turn=replace(decision.job.turn, elastic=False))
+        decision.update_job(turn=replace(decision.job.turn, elastic=False))
         text = f"{decision.attempt.message}. It starts again when all nodes are free"
     else:
         text = (
@@ -214,7 +214,7 @@ def describe_resume_point(job: Job) -> str:
             "KeepStep has saved no state, so the script continues from its own checkpoint or "
             "starts over"
         )
-    unless = ", unless it gets back the nodes that keep its snapshots" if job.turn.kept else ""
+    unless = ", unless it gets back the nodes that keep its snapshots" if job.turn.kept_site else ""
     if stored_step is None:
         return f"it has no checkpoint, so it will repeat its {best_step} steps{unless}"
     steps_behind = max(0, (best_step or stored_step) - stored_step)
@@ -241,7 +241,7 @@ def _close_suspension(decision: JobDecision) -> None:
     paused_s = 0.0
     if decision.job.suspended_at is not None and decision.job.started_at is not None:
         paused_s = max(0.0, decision.now - decision.job.suspended_at)
-    decision.learn(suspended_at=None, suspended_s=decision.job.suspended_s + paused_s)
+    decision.update_job(suspended_at=None, suspended_s=decision.job.suspended_s + paused_s)
 
 
 def run_deadline(job: Job) -> float | None:

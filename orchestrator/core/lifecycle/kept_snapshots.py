@@ -56,7 +56,7 @@ def update_snapshot_site(step: JobUpdate, nodes: Sequence[Node] | None, now: flo
         step = replace(step, job=replace(job, turn=replace(job.turn, site=site)), changed=True)
     if site and site.is_kept:
         actions = tuple(
-            spare_snapshots(action, step.job) if isinstance(action, RemoveGroup) else action
+            keep_needed_snapshots(action, step.job) if isinstance(action, RemoveGroup) else action
             for action in step.actions
         )
         return replace(step, actions=actions)
@@ -75,11 +75,13 @@ def _plan_snapshot_removals(job: Job, attempt: Attempt, site: SnapshotSite) -> l
     return [RemoveGroup(job.id, number) for number in sorted({site.attempt, last_ended})]
 
 
-def spare_snapshots(removal: RemoveGroup, job: Job | None) -> RemoveGroup:
+def keep_needed_snapshots(removal: RemoveGroup, job: Job | None) -> RemoveGroup:
     """Make a removal leave the snapshots that the job may still need."""
-    if job is None or job.turn.kept is None:
+    if job is None or job.turn.kept_site is None:
         return removal
-    return replace(removal, keep_snapshots=job.turn.kept.attempt <= removal.attempt <= job.attempt)
+    return replace(
+        removal, keep_snapshots=job.turn.kept_site.attempt <= removal.attempt <= job.attempt
+    )
 
 
 def _next_site(job: Job, attempt: Attempt, now: float) -> SnapshotSite | None:

@@ -30,7 +30,7 @@ from workers.contract.messages import (
     Outcome,
 )
 from workers.policy.diagnosis.incidents import with_lost_steps
-from workers.policy.recovery.budget import TABLE, count_spent, trim_failures
+from workers.policy.recovery.budget import BUDGET_BY_CLASS, count_spent, trim_failures
 
 # The coordinator ends these attempts itself.
 REQUEUED = (Reason.PREEMPTED, Reason.TOO_FEW_NODES, Reason.AT_RUNG)
@@ -62,10 +62,10 @@ def lose_attempt(
             step=decision.job.best_step,
         )
         if not is_storage:
-            decision.learn(
+            decision.update_job(
                 failures=trim_failures((*decision.job.failures, failure), decision.job.spec.restart)
             )
-        decision.learn(
+        decision.update_job(
             open_incidents=merge_open_incidents(decision.job.open_incidents, (incident,))
         )
     decision.set_attempt_state(
@@ -76,7 +76,7 @@ def lose_attempt(
         ended_at=at,
     )
     job = decision.job
-    decision.learn(stalled=0 if has_made_progress(job, decision.attempt) else job.stalled + 1)
+    decision.update_job(stalled=0 if has_made_progress(job, decision.attempt) else job.stalled + 1)
     if job.state is not JobState.CANCELLING and job.desired is DesiredJobState.RUN:
         decision.set_job_state(JobState.RECOVERING, Reason.GROUP_LOST, message)
     decision.add_action(RemoveGroup(decision.job.id, decision.attempt.number))
@@ -92,7 +92,7 @@ def refund_failed_start(decision: JobDecision, without_storage: frozenset[str]) 
             if failure.cause not in LAUNCH_CAUSES or failure.at < decision.attempt.created_at
         )
         if len(charged_failures) < len(decision.job.failures):
-            decision.learn(failures=charged_failures, stalled=max(0, decision.job.stalled - 1))
+            decision.update_job(failures=charged_failures, stalled=max(0, decision.job.stalled - 1))
 
 
 def relaunch_delay_s(job: Job, attempt: Attempt, now: float) -> float:
@@ -135,7 +135,7 @@ def relaunch_job(decision: JobDecision) -> None:
         decision.set_job_state(
             JobState.PENDING, Reason.GROUP_LOST, text, turn=replace(job.turn, retry_at=retry_at)
         )
-        decision.look_again(retry_at)
+        decision.decide_again_at(retry_at)
 
 
 def await_retry(decision: JobDecision) -> None:
@@ -145,10 +145,10 @@ def await_retry(decision: JobDecision) -> None:
         return
     # No pause is that long, so a longer time means that a clock has jumped.
     if 0 < retry_at - decision.now < 2 * LONGEST_PAUSE_S:
-        decision.look_again(retry_at)
+        decision.decide_again_at(retry_at)
     else:
-        decision.learn(turn=replace(decision.job.turn, retry_at=None))
-        decision.look_again(decision.now)
+        decision.update_job(turn=replace(decision.job.turn, retry_at=None))
+        decision.decide_again_at(decision.now)
 
 
 def count_budget_use(job: Job, now: float) -> dict[FailureClass, tuple[int, int]]:
@@ -157,9 +157,9 @@ def count_budget_use(job: Job, now: float) -> dict[FailureClass, tuple[int, int]
     step = job.pace.counted_step or job.best_step
     recent = [failure for failure in job.failures if failure.at > now - restart.window_s]
     # Several classes of failures can share one budget, which is that of their payer.
-    payers = dict.fromkeys(price.paid_by for price in TABLE.values())
+    payers = dict.fromkeys(price.paid_by for price in BUDGET_BY_CLASS.values())
     return {
-        payer: (count_spent(recent, payer, restart, step), TABLE[payer].budget(restart))
+        payer: (count_spent(recent, payer, restart, step), BUDGET_BY_CLASS[payer].budget(restart))
         for payer in payers
     }
 
@@ -246,7 +246,7 @@ def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None)
     incident = replace(incident, recovered_at=decision.now, at_least=are_all_lost)
     incident = mark_unverified(incident, "The job's events have the verification of its next start")
     decision.record(incidents=(incident,))
-    decision.tell(EventReason.FAILURE, incident.message)
+    decision.add_event(EventReason.FAILURE, incident.message)
     _update_site(decision, incident=incident)
 
 
@@ -259,4 +259,4 @@ def _update_site(decision: JobDecision, **facts: Any) -> None:
     """Set fields of the job's ``SnapshotSite``, if it has one."""
     site = decision.job.turn.site
     if site is not None:
-        decision.learn(turn=replace(decision.job.turn, site=replace(site, **facts)))
+        decision.update_job(turn=replace(decision.job.turn, site=replace(site, **facts)))

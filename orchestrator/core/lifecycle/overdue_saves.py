@@ -60,11 +60,15 @@ def watch_saving(
     newly_lacks_checkpoints = backlog.lacks_checkpoints and not old.lacks_checkpoints
     if (overdue_lags and old.overdue_since is None) or newly_lacks_checkpoints:
         decision.reported_texts += [lag.cause for lag in overdue_lags.values()]
-        decision.tell(EventReason.SAVING_OVERDUE, _describe_overdue(decision.job, overdue_lags))
+        decision.add_event(
+            EventReason.SAVING_OVERDUE, _describe_overdue(decision.job, overdue_lags)
+        )
     elif not overdue_lags and old.overdue_since is not None and lags:
-        decision.tell(EventReason.SAVING_RESUMED, "the job saves its state again. You need not act")
+        decision.add_event(
+            EventReason.SAVING_RESUMED, "the job saves its state again. You need not act"
+        )
     overdue_since = (old.overdue_since or decision.now) if overdue_lags else None
-    decision.learn(backlog=replace(backlog, overdue_since=overdue_since))
+    decision.update_job(backlog=replace(backlog, overdue_since=overdue_since))
 
 
 def _saved_steps(job: Job, report: GroupReport) -> dict[SaveTier, int]:

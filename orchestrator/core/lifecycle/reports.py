@@ -50,12 +50,12 @@ def record_report_problem(decision: JobDecision, problem: str) -> None:
     """Say once why a report, or a part of it, was left out."""
     intake = decision.attempt.intake
     if problem not in intake.problems and len(intake.problems) < MAX_PROBLEMS:
-        decision.tell(
+        decision.add_event(
             EventReason.RECORD_INCOMPLETE,
             f"KeepStep left out invalid data from a report of attempt {decision.attempt.number}: "
             f"{problem}",
         )
-        decision.learn_attempt(intake=replace(intake, problems=(*intake.problems, problem)))
+        decision.update_attempt(intake=replace(intake, problems=(*intake.problems, problem)))
 
 
 def refuse_outdated(report: GroupReport, job: Job, attempt: Attempt) -> GroupReport:
@@ -98,10 +98,10 @@ def apply_report(decision: JobDecision, report: GroupReport) -> None:
         _release_nodes(decision, report.nodes)
     _follow_rollback(decision, report)
     _record_progress(decision, report)
-    decision.learn(
+    decision.update_job(
         open_incidents=merge_open_incidents(decision.job.open_incidents, report.incidents)
     )
-    decision.learn(
+    decision.update_job(
         turn=update_scheduling_status(decision.job, decision.attempt, report, decision.now)
     )
     _count_lost_steps(decision, report)
@@ -118,7 +118,7 @@ def _record_progress(decision: JobDecision, report: GroupReport) -> None:
     """Copy the report's steps, ranks, metrics, failures and speed to the job and its attempt."""
     job = decision.job
     generation = max(job.generation, report.generation)
-    decision.learn_attempt(
+    decision.update_attempt(
         report_version=max(decision.attempt.report_version, report.version),
         ranks=report.ranks or decision.attempt.ranks,
         generation=max(decision.attempt.generation, report.generation),
@@ -129,7 +129,7 @@ def _record_progress(decision: JobDecision, report: GroupReport) -> None:
         checkpoint_step = job.checkpoint_step
     restart = job.spec.restart
     failures = merge_failures(job.failures, report.failures, since=decision.now - restart.window_s)
-    decision.learn(
+    decision.update_job(
         step=_current_step(job, report),
         best_step=max_step(job.best_step, report.best_step),
         longest_pause=max(job.longest_pause, report.longest_pause),
@@ -144,9 +144,13 @@ def _record_progress(decision: JobDecision, report: GroupReport) -> None:
     )
     ranks = decision.attempt.ranks
     if report.timesheet is not None:
-        decision.learn(pace=decision.job.pace.after(report.attempt, len(ranks), report.timesheet))
+        decision.update_job(
+            pace=decision.job.pace.after(report.attempt, len(ranks), report.timesheet)
+        )
     behind = SnapshotLag.of(ranks)
-    decision.learn(pace=replace(decision.job.pace, behind=behind, counted_step=report.counted_step))
+    decision.update_job(
+        pace=replace(decision.job.pace, behind=behind, counted_step=report.counted_step)
+    )
 
 
 def _current_step(job: Job, report: GroupReport) -> int | None:
@@ -170,7 +174,7 @@ def _follow_rollback(decision: JobDecision, report: GroupReport) -> None:
             # Up to the step that it started from, the job has no checkpoint of its own.
             start_step = decision.job.origin.step if decision.job.origin else 0
             has_own_checkpoint = rollback.good_step > start_step
-            decision.learn(
+            decision.update_job(
                 best_step=rollback.good_step,
                 checkpoint_step=rollback.good_step if has_own_checkpoint else None,
             )
@@ -187,7 +191,7 @@ def _release_nodes(decision: JobDecision, nodes: NodeReport) -> None:
         intake = replace(
             decision.attempt.intake, released=(*decision.attempt.intake.released, *released)
         )
-        decision.learn_attempt(
+        decision.update_attempt(
             nodes=tuple(place for place in decision.attempt.nodes if place not in released),
             intake=intake,
         )
@@ -230,7 +234,7 @@ def _record_news(decision: JobDecision, report: GroupReport, events: list[GroupE
     new_events = tuple(_to_job_event(decision.job.id, report.attempt, event) for event in events)
     missed = _count_missed_events(events, attempt.events_seen)
     if missed > 0:
-        decision.tell(
+        decision.add_event(
             EventReason.RECORD_INCOMPLETE,
             f"{missed} events of attempt {report.attempt} are lost: "
             "its coordinator keeps only the newest",
@@ -238,7 +242,7 @@ def _record_news(decision: JobDecision, report: GroupReport, events: list[GroupE
     decision.record(events=new_events, checkpoints=checkpoints, pruned=report.pruned, checks=checks)
     added_size = sum(EVENT_OVERHEAD + len(event.message) for event in events)
     event_size = attempt.intake.event_size + added_size
-    decision.learn_attempt(
+    decision.update_attempt(
         intake=replace(attempt.intake, event_size=event_size),
         events_seen=max([attempt.events_seen, *(event.seq for event in events)]),
         checkpoints_seen=checkpoints[-1].committed_at if checkpoints else attempt.checkpoints_seen,
@@ -339,7 +343,7 @@ def _count_lost_steps(decision: JobDecision, report: GroupReport) -> None:
     corrected = correct_outage(updated, restore.last, decision.job.created_at)
     updated = merge_open_incidents(updated, tuple(corrected))
     decision.record(incidents=tuple(incident for incident in updated if incident not in earlier))
-    decision.learn(open_incidents=merge_open_incidents(decision.job.open_incidents, updated))
+    decision.update_job(open_incidents=merge_open_incidents(decision.job.open_incidents, updated))
 
 
 def _with_last_step(incident: Incident) -> Incident:
@@ -363,7 +367,7 @@ def _recount_loss_while_leaving(decision: JobDecision, report: GroupReport) -> N
                 site.incident, restore.step, restore.source, restore.newest_step
             )
             decision.record(incidents=(recounted,))
-        decision.learn(turn=replace(decision.job.turn, site=replace(site, incident=None)))
+        decision.update_job(turn=replace(decision.job.turn, site=replace(site, incident=None)))
 
 
 def _close_earlier_incidents(
@@ -383,7 +387,7 @@ def _close_earlier_incidents(
     still_open = tuple(
         incident for incident in decision.job.open_incidents if incident.attempt >= report.attempt
     )
-    decision.learn(open_incidents=still_open)
+    decision.update_job(open_incidents=still_open)
 
 
 def _close_earlier_incident(

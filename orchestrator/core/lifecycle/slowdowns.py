@@ -114,7 +114,7 @@ def _report_slowdown(
         f"the job has slowed down: a step takes {format_duration(median(times))} instead of "
         f"{format_duration(usual_s)}"
     )
-    decision.tell(
+    decision.add_event(
         EventReason.SLOWDOWN, f"{text}. {bottleneck.message} {bottleneck.next_step}".rstrip()
     )
     return replace(speed, usual_s=max(times))

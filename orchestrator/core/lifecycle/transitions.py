@@ -98,14 +98,14 @@ ABSENCE_MESSAGES: dict[AbsenceKind, str] = {
 class ObservedGroup:
     """One observation of a group.
 
-    ``report``: None unless it has news; ``away``: a text that says since when the group is silent,
-    None for short silences.
+    ``report``: None unless it has news; ``unreachable_text``: a text that says since when the group
+    is silent, None for short silences.
     """
 
     presence: GroupPresence
     report: GroupReport | None
     roots: StorageLayout
-    away: str | None
+    unreachable_text: str | None
     view: GroupView
 
 
@@ -130,14 +130,14 @@ def decide_job(
     decision = JobDecision(job, attempt, now, hold, must_leave)
     if attempt is None or attempt.state is AttemptState.ENDED:
         decide_without_group(decision)
-        return decision.step()
+        return decision.build_update()
     assert view is not None, f"{job.id}: attempt {attempt.number} was not looked at"
     if job.state.final and attempt.state is not AttemptState.REMOVING:
         decision.set_attempt_state(AttemptState.REMOVING)
     if decision.attempt.state is AttemptState.REMOVING:
         refund_failed_start(decision, without_storage)
         _handle_removal(decision, view, removed, problem)
-        return decision.step()
+        return decision.build_update()
     if view.invalid is not None:
         record_report_problem(decision, view.invalid)
     report = _find_new_report(view, attempt)
@@ -153,7 +153,7 @@ def decide_job(
     for rule in RULES:
         if rule(decision, group):
             break
-    return decision.step()
+    return decision.build_update()
 
 
 def begin_takedown(job: Job, attempt: Attempt, now: float) -> JobUpdate | None:
@@ -165,8 +165,8 @@ def begin_takedown(job: Job, attempt: Attempt, now: float) -> JobUpdate | None:
     if not is_live or job.desired is not DesiredJobState.RUN:
         return None
     decision = JobDecision(job, attempt, now)
-    decision.learn_attempt(reason=str(Reason.TAKEN_DOWN))
-    return decision.step()
+    decision.update_attempt(reason=str(Reason.TAKEN_DOWN))
+    return decision.build_update()
 
 
 def record_takedown(job: Job, attempt: Attempt | None, now: float) -> JobUpdate | None:
@@ -197,8 +197,8 @@ def record_takedown(job: Job, attempt: Attempt | None, now: float) -> JobUpdate 
         describe_resume_point(job),
     )
     decision.set_job_state(JobState.RECOVERING, Reason.TAKEN_DOWN, "; ".join(filter(None, parts)))
-    decision.learn(saving=None)
-    return decision.step()
+    decision.update_job(saving=None)
+    return decision.build_update()
 
 
 def has_no_ranks_left(attempt: Attempt) -> bool:
@@ -218,14 +218,14 @@ def _track_reachability(decision: JobDecision, presence: GroupPresence) -> str |
     # A planned group may not exist yet, so it is unreachable only if Ray itself does not answer.
     is_planned = decision.attempt.state is AttemptState.PLANNED
     if presence is GroupPresence.PRESENT or (is_planned and presence is not GroupPresence.UNKNOWN):
-        decision.learn(unreachable_since=None)
+        decision.update_job(unreachable_since=None)
         return None
     since = decision.job.unreachable_since
     if since is None:
         since = decision.now
-    decision.learn(unreachable_since=since)
+    decision.update_job(unreachable_since=since)
     if decision.now - since < UNREACHABLE_S:
-        decision.look_again(since + UNREACHABLE_S)
+        decision.decide_again_at(since + UNREACHABLE_S)
         return None
     return f"unreachable, last seen {datetime.fromtimestamp(since, UTC):%b %-d at %H:%M:%S} UTC"
 
@@ -238,7 +238,7 @@ def _is_over(decision: JobDecision, view: GroupView) -> bool:
     if view.presence is not GroupPresence.ABSENT or view.absence is None:
         return False
     if view.absence.over_in_s > 0:
-        decision.look_again(decision.now + view.absence.over_in_s)
+        decision.decide_again_at(decision.now + view.absence.over_in_s)
     return view.absence.over_in_s == 0
 
 
@@ -265,7 +265,7 @@ def _handle_outcome(decision: JobDecision, group: ObservedGroup) -> bool:
     if report is None or report.outcome is None:
         return False
     ended_at = report.ended_at or decision.now
-    decision.learn_attempt(
+    decision.update_attempt(
         intake=replace(decision.attempt.intake, all_ranks_ended=report.all_ranks_ended)
     )
     was_asked_to_end = (
@@ -358,7 +358,7 @@ def _has_overrun_hold(decision: JobDecision) -> bool:
     if decision.hold is not None:
         held_since = turn.held_since or decision.now
     if held_since != turn.held_since:
-        decision.learn(turn=replace(turn, held_since=held_since))
+        decision.update_job(turn=replace(turn, held_since=held_since))
     if (
         held_since is None
         or decision.job.desired is not DesiredJobState.RUN
@@ -373,7 +373,7 @@ def _has_overrun_hold(decision: JobDecision) -> bool:
     if decision.attempt.have_all_ranks_succeeded:
         due_at += FINISH_WITHIN_S
     if decision.now < due_at:
-        decision.look_again(due_at)
+        decision.decide_again_at(due_at)
     return decision.now >= due_at
 
 
@@ -410,7 +410,7 @@ def _handle_suspend(decision: JobDecision, group: ObservedGroup) -> bool:
         return False
     reason = _choose_suspend_reason(decision)
     why = _explain_suspension(decision, reason)
-    decision.learn_attempt(reason=str(reason))
+    decision.update_attempt(reason=str(reason))
     if reason is Reason.PREEMPTED:  # the job gets that reason once it is back in the queue
         reason = Reason.SUSPEND_REQUESTED
     if group.report is not None and group.report.waits_for_storage:
@@ -456,7 +456,7 @@ def _has_responded(decision: JobDecision, within_s: float) -> bool:
 
 
 def _add_unreachable_note(text: str, group: ObservedGroup) -> str:
-    return f"{text}; {group.away}" if group.away is not None else text
+    return f"{text}; {group.unreachable_text}" if group.unreachable_text is not None else text
 
 
 def _handle_run_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
@@ -470,12 +470,12 @@ def _handle_run_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
     if deadline is None or (is_finishing and decision.attempt.reason != Reason.RUN_TIMEOUT):
         return False
     if decision.now < deadline:
-        decision.look_again(deadline)
+        decision.decide_again_at(deadline)
         return False
     if decision.attempt.reason != Reason.RUN_TIMEOUT:
         text = run_timeout_text(decision.job)
-        decision.tell(EventReason.ENDING, text)
-        decision.learn_attempt(reason=str(Reason.RUN_TIMEOUT), message=text)
+        decision.add_event(EventReason.ENDING, text)
+        decision.update_attempt(reason=str(Reason.RUN_TIMEOUT), message=text)
     grace_s = grace_period(decision.job.spec.timeouts.grace_s, decision.attempt.ranks)
     _end_group(decision, group, grace_s, save=True)
     return True
@@ -502,9 +502,9 @@ def _handle_absence(decision: JobDecision, group: ObservedGroup) -> bool:
             ABSENCE_MESSAGES[absence.missing],
             decision.now - absence.for_s,
         )
-    elif group.away is not None:
+    elif group.unreachable_text is not None:
         text = (
-            f"{group.away}; {ABSENCE_MESSAGES[absence.missing]}; "
+            f"{group.unreachable_text}; {ABSENCE_MESSAGES[absence.missing]}; "
             "the job starts again once all its old ranks have ended"
         )
         decision.set_job_state(decision.job.state, Reason.UNREACHABLE, text)
@@ -528,7 +528,7 @@ def _handle_start_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
     prepare_s = decision.job.spec.timeouts.prepare_s if needs_preparation else 0.0
     left_s = start_s + prepare_s + START_MARGIN_S - group.view.in_state_s
     if left_s > 0:
-        decision.look_again(decision.now + left_s)
+        decision.decide_again_at(decision.now + left_s)
         return False
     detail = f": {group.report.message}" if group.report is not None else ""
     lose_attempt(
@@ -561,7 +561,9 @@ def _show_unreachable(decision: JobDecision, group: ObservedGroup) -> None:
             state = JobState.RECOVERING
     else:
         consequence = "its ranks are left running"
-    decision.set_job_state(state, Reason.UNREACHABLE, f"{group.away}; {consequence}{why}")
+    decision.set_job_state(
+        state, Reason.UNREACHABLE, f"{group.unreachable_text}; {consequence}{why}"
+    )
 
 
 def _follow_report(decision: JobDecision, group: ObservedGroup) -> bool:
@@ -569,7 +571,7 @@ def _follow_report(decision: JobDecision, group: ObservedGroup) -> bool:
 
     Also send the group a changed spec.
     """
-    if group.away is not None:
+    if group.unreachable_text is not None:
         _show_unreachable(decision, group)
     report = group.report
     if report is None:
@@ -634,13 +636,13 @@ def _end_group(
         _begin_removal(decision, message="its group disappeared before it reported an outcome")
     elif left_s <= 0:
         text = f"its group did not end within {limit_s:g} s"
-        decision.tell(EventReason.ENDING, f"{text}; KeepStep removes it")
+        decision.add_event(EventReason.ENDING, f"{text}; KeepStep removes it")
         _begin_removal(decision, message=text)
     else:
         decision.add_action(
             EndGroup(decision.job.id, decision.attempt.number, grace_s, save, will_resume)
         )
-        decision.look_again(decision.now + left_s)
+        decision.decide_again_at(decision.now + left_s)
 
 
 def _time_to_end_s(decision: JobDecision, grace_s: float, save: bool) -> float:
@@ -728,7 +730,7 @@ def _explain_slow_removal(decision: JobDecision, why: str) -> None:
 def _settle_after_removal(decision: JobDecision) -> None:
     """Set the job's next state after its attempt was removed completely."""
     if has_made_progress(decision.job, decision.attempt):
-        decision.learn(stalled=0)
+        decision.update_job(stalled=0)
     _set_next_state(decision)
     turn = replace(
         decision.job.turn,
@@ -738,7 +740,7 @@ def _settle_after_removal(decision: JobDecision) -> None:
         held_since=None,
         unable_to_save=None,
     )
-    decision.learn(unreachable_since=None, saving=None, turn=turn)
+    decision.update_job(unreachable_since=None, saving=None, turn=turn)
 
 
 def _set_next_state(decision: JobDecision) -> None:

@@ -14,7 +14,7 @@ from itertools import pairwise
 from statistics import median
 
 from keepstep.common.formatting.units import format_duration
-from keepstep.protocol.status_page import RING
+from keepstep.protocol.status_page import RING_STEPS
 from keepstep.reasons import EventReason
 from orchestrator.core.lifecycle.decision import JobDecision
 from orchestrator.core.lifecycle.slowdowns import (
@@ -100,7 +100,7 @@ def watch_nodes(decision: JobDecision, report: GroupReport, has_new_stage: bool)
         if new_move is None:
             new_move = _move_for_speed(decision, history, places)
         history = replace(history, move=new_move or history.move)
-    decision.learn(turn=replace(decision.job.turn, node_history=history))
+    decision.update_job(turn=replace(decision.job.turn, node_history=history))
 
 
 def _has_all_ranks(attempt: Attempt, report: GroupReport) -> bool:
@@ -122,7 +122,7 @@ def _reset_speed(decision: JobDecision, history: NodeHistory, ranks: int) -> Nod
     move = None if history.move and history.move.is_for_speed else history.move
     # A rank takes the median of its last RING steps. Until half of them are new, earlier steps or
     # the warm-up decide it.
-    sample_from_step = decision.job.pace.total.steps + RING // 2
+    sample_from_step = decision.job.pace.total.steps + RING_STEPS // 2
     speed = SpeedSamples(ranks=ranks, trained_s=_trained_s(decision), steps=sample_from_step)
     return replace(history, speed=speed, move=move)
 
@@ -251,7 +251,7 @@ def _recent_failed_moves(decision: JobDecision, history: NodeHistory) -> list[Mo
 
 def _announce_move(decision: JobDecision, trouble: str) -> None:
     when = "as soon as" if _moves_without_loss(decision.job) else "at its next failure, if"
-    decision.tell(
+    decision.add_event(
         EventReason.NODES_CHANGING,
         f"{trouble}. The job tries another node {when} one is free, and trains on until then",
     )
@@ -281,7 +281,7 @@ def _await_move(
         has_trouble_ended = _has_trained_enough(decision, history, move) or not has_crashes
     if not has_trouble_ended:
         return replace(history, move=_report_wait(decision, move))
-    decision.tell(
+    decision.add_event(
         EventReason.NODES_CHANGING,
         f"node {move.node.label} no longer stands out, so the job stays there",
     )
@@ -304,7 +304,7 @@ def _report_wait(decision: JobDecision, move: TrialMove) -> TrialMove:
     ):
         return move
     advice = f"Free or add a node, or see `keepstep usage {decision.job.id}`"
-    decision.tell(
+    decision.add_event(
         EventReason.SLOWDOWN,
         f"the job keeps waiting for node {move.node.label} in each step, "
         f"and has no other node to try. {advice}",
@@ -357,7 +357,7 @@ def _judge_move(
     # If the new node is a suspect itself, the trouble there proves nothing about the script.
     blames_script = has_trouble_followed and new_node.node_id not in history.avoided
     text = _describe_result(decision, move, has_helped, blames_script)
-    decision.tell(EventReason.NODES_CHANGED, text)
+    decision.add_event(EventReason.NODES_CHANGED, text)
     judged_node = old_node if has_helped else new_node
     result = MoveResult(judged_node.node_id, decision.now, move.is_for_speed, has_helped)
     return replace(history, move=None, results=(*history.results, result)[-KEPT_RESULTS:])

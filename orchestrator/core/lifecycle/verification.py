@@ -33,7 +33,7 @@ def record_incidents(
     }
     decision.record(incidents=tuple(incidents.values()))
     still_waiting = tuple(filter(_awaits_verdict, incidents.values()))[-KEPT_INCIDENTS:]
-    decision.learn_attempt(intake=replace(decision.attempt.intake, awaiting_verdict=still_waiting))
+    decision.update_attempt(intake=replace(decision.attempt.intake, awaiting_verdict=still_waiting))
 
 
 def give_up_verdicts(decision: JobDecision) -> None:
@@ -41,7 +41,7 @@ def give_up_verdicts(decision: JobDecision) -> None:
     detail = "The attempt ended before a repeated step was compared"
     waiting = decision.attempt.intake.awaiting_verdict
     decision.record(incidents=tuple(mark_unverified(incident, detail) for incident in waiting))
-    decision.learn_attempt(intake=replace(decision.attempt.intake, awaiting_verdict=()))
+    decision.update_attempt(intake=replace(decision.attempt.intake, awaiting_verdict=()))
 
 
 def pause_if_differs(decision: JobDecision, report: GroupReport) -> None:
@@ -68,7 +68,7 @@ def pause_if_differs(decision: JobDecision, report: GroupReport) -> None:
         # The user asked for this resume, and knew that it may differ.
         differing_generations.discard(decision.attempt.first_generation)
     if differing_generations:
-        decision.learn(desired=DesiredJobState.SUSPEND, paused_attempt=report.attempt)
+        decision.update_job(desired=DesiredJobState.SUSPEND, paused_attempt=report.attempt)
 
 
 def _awaits_verdict(incident: Incident) -> bool:

@@ -120,6 +120,6 @@ class SchedulingStatus:
     copy: CopySite | None = None
 
     @property
-    def kept(self) -> SnapshotSite | None:
+    def kept_site(self) -> SnapshotSite | None:
         """Where the snapshots of a lost attempt wait for the next one."""
         return self.site if self.site and self.site.is_kept else None

@@ -54,7 +54,7 @@ class NodeSelector:
     same: tuple[str, ...] = ()
 
     @property
-    def names(self) -> list[str]:
+    def label_names(self) -> list[str]:
         """The names of the labels that this selector looks at, each once."""
         names = [GPU_TYPE] if self.gpu_types else []
         names += [name for name, _ in self.labels]
@@ -76,9 +76,9 @@ class NodeSelector:
         return self.allows(GPU_TYPE, gpu_type)
 
     def accepts(self, labels: NodeLabels) -> bool:
-        return all(self.allows(name, get_label(labels, name)) for name in self.names)
+        return all(self.allows(name, get_label(labels, name)) for name in self.label_names)
 
-    def beside(self, held: Sequence[NodeLabels]) -> NodeSelector:
+    def agreeing_with(self, held: Sequence[NodeLabels]) -> NodeSelector:
         """Return the selector for more nodes of a job that holds nodes with these labels."""
         agreed = tuple(
             (name, frozenset(get_label(labels, name) for labels in held))
@@ -87,7 +87,7 @@ class NodeSelector:
         )
         return replace(self, labels=self.labels + agreed)
 
-    def only(self, gpu_types: frozenset[str]) -> NodeSelector:
+    def only_gpu_types(self, gpu_types: frozenset[str]) -> NodeSelector:
         """Return the selector for those of its nodes that report one of these types."""
         return replace(self, labels=(*self.labels, (GPU_TYPE, gpu_types)))
 

@@ -81,7 +81,7 @@ class NodeRequirements:
     def gpus(self) -> float:
         return self.capacity.get(GPUS, 0.0)
 
-    def on(self, selector: NodeSelector) -> NodeRequirements:
+    def with_selector(self, selector: NodeSelector) -> NodeRequirements:
         return self if selector is self.selector else replace(self, selector=selector)
 
 

@@ -172,7 +172,7 @@ class RunningJob(SchedulerWorkload):
         return self.need.gpus * len(self.nodes)
 
     @cached_property
-    def training(self) -> tuple[str, ...]:
+    def training_nodes(self) -> tuple[str, ...]:
         """The ids of its nodes, without the spares."""
         if not self.idle:
             return self.nodes
@@ -181,14 +181,14 @@ class RunningJob(SchedulerWorkload):
     @cached_property
     def lendable(self) -> float:
         """The GPUs that it borrows unless a quota covers them."""
-        return self.need.gpus * len(self.training) if self.preemptible else 0.0
+        return self.need.gpus * len(self.training_nodes) if self.preemptible else 0.0
 
     @property
-    def surplus(self) -> int:
+    def surplus_nodes(self) -> int:
         """How many nodes it can give up by shrinking."""
         if not self.moves or self.fewest is None:
             return 0
-        return max(0, len(self.training) - self.fewest)
+        return max(0, len(self.training_nodes) - self.fewest)
 
     @cached_property
     def cost(self) -> float:

@@ -76,7 +76,7 @@ class _CopyAssignment:
         return self.site.holder is not None and self.site.holder.node_id == self.site.last_state_on
 
     @property
-    def trains(self) -> bool:
+    def is_training(self) -> bool:
         """Whether the job reports and trains, and depends on no holder for its last state."""
         return (
             self.report is not None
@@ -93,12 +93,12 @@ class _CopyAssignment:
         )
 
     @property
-    def lineup(self) -> list[NodePlace]:
+    def active_nodes(self) -> list[NodePlace]:
         """The job's active nodes; empty if its report does not name them."""
         indexes = (self.report.lineup if self.report else None) or ()
         return [place for place in self.attempt.nodes if place.index in indexes]
 
-    def leave(self, why: str) -> None:
+    def withdraw(self, why: str) -> None:
         """Withdraw the copy from its holder. ``why`` completes a sentence about that node."""
         assert self.site.holder is not None
         self.why_left = f"node {self.site.holder.label} {why}"
@@ -134,7 +134,7 @@ def assign_holders(
     for copy in copies:
         fault = _find_holder_fault(copy, nodes, world)
         if fault:
-            copy.leave(fault)
+            copy.withdraw(fault)
         elif copy.site.holder:
             copies_by_holder[copy.site.holder.node_id].append(copy)
     for node_id in copies_by_holder.keys() & nodes.keys():
@@ -143,7 +143,7 @@ def assign_holders(
         )
     # Find a holder for each copy that is wanted but has none.
     seeking = [
-        copy for copy in copies if not copy.site.holder and copy.site.memory_gb and copy.trains
+        copy for copy in copies if not copy.site.holder and copy.site.memory_gb and copy.is_training
     ]
     if seeking:
         candidates = _HolderCandidates(world, copies, spare_gb)
@@ -170,7 +170,7 @@ def _find_copy(job: Job, attempt: Attempt, world: ClusterView) -> _CopyAssignmen
     last_state_on = _find_last_state(attempt, copy.site, world)
     if last_state_on != copy.site.last_state_on:
         copy.site = replace(copy.site, last_state_on=last_state_on)
-    if report is None or not copy.trains:
+    if report is None or not copy.is_training:
         return copy if site else None
     if copy.site.withdrawn and job.has_copy:  # the new holder has a step, so forget the old ones
         copy.site = replace(copy.site, withdrawn=())
@@ -239,9 +239,9 @@ def _find_holder_fault(
         return "is being drained" if node.wish is Wish.DRAINING else "is cordoned"
     if node.id in report.failed_holders:
         return "was short of memory, or did not respond"
-    if not copy.trains:
+    if not copy.is_training:
         return None
-    if any(place.name == node.name for place in copy.lineup):
+    if any(place.name == node.name for place in copy.active_nodes):
         return "now runs the job itself"
     return "may not keep a copy of this size" if copy.is_too_large else None
 
@@ -268,11 +268,11 @@ def _withdraw_excess_copies(
         job_node_ids += placed.get(copy.job.id, ())
         if copy.site.holder.node_id in job_node_ids:
             # This is the job's own spare or replacement, where it has reserved memory already.
-            needed_gb = max(0.0, needed_gb - copy.attempt.memory_gb) if copy.trains else 0.0
+            needed_gb = max(0.0, needed_gb - copy.attempt.memory_gb) if copy.is_training else 0.0
         if needed_gb <= spare_gb + ROUNDING or copy.report is None:
             spare_gb = max(0.0, spare_gb - needed_gb)
         else:
-            copy.leave("needs its memory for jobs")
+            copy.withdraw("needs its memory for jobs")
     return spare_gb
 
 
@@ -341,7 +341,7 @@ class _HolderCandidates:
         # Like any node that joins an attempt, a holder gets the next unused index.
         next_index = copy.job.spec.resources.nodes + copy.attempt.nodes_added
         (holder,) = self._pool.places([self._pool.nodes[column].id], next_index)
-        training_address = self._addresses.get(copy.lineup[0].node_id)
+        training_address = self._addresses.get(copy.active_nodes[0].node_id)
         shares_machine = self._addresses[holder.node_id] == training_address
         copy.site = replace(copy.site, holder=holder, obstacle=None, shares_machine=shares_machine)
         copy.attempt = replace(copy.attempt, nodes_added=copy.attempt.nodes_added + 1)
@@ -351,10 +351,10 @@ class _HolderCandidates:
 
         The best has the fewest copies, penalties included, and then the most memory available.
         """
-        if copy.report is None or len(copy.lineup) != 1 or not self._pool.nodes:
+        if copy.report is None or len(copy.active_nodes) != 1 or not self._pool.nodes:
             return CopyObstacle.NO_NODE
         pool = self._pool
-        (training_node,) = copy.lineup
+        (training_node,) = copy.active_nodes
         need = node_requirements(copy.job.spec.resources)
         barred = copy.report.shunned.union(self._world.barred.get(copy.job.project, ()))
         # Labels may say where a job's data can go, but a copy needs no GPU of any type.
@@ -417,7 +417,7 @@ def _describe_change(copy: _CopyAssignment) -> str | None:
             f"{copy.why_left}, so the copy of the job's newest snapshot moves to node "
             f"{holder.label}"
         )
-    if not copy.trains:
+    if not copy.is_training:
         return (
             f"{copy.why_left}, so the job will need another node for the copy of its newest "
             "snapshot"

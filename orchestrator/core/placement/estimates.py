@@ -119,7 +119,7 @@ def _group_competing_jobs(queue: list[Job], pool: NodePool) -> list[tuple[set[st
         ).append(job)
     groups: list[tuple[set[str], list[Job]]] = []
     for (need, count), jobs in jobs_by_need.items():
-        nodes = pool.usable(need, count)
+        nodes = pool.find_usable_nodes(need, count)
         # Merge these jobs with each earlier group that can use one of their nodes.
         separate_groups = []
         for other_nodes, other_jobs in groups:

@@ -184,7 +184,7 @@ def _bar_suspect_nodes(
     Leave the request as it is if the job could run nowhere else.
     """
     barred = world.barred.get(request.project)
-    if barred and pool.nearest(request.need, request.fewest, barred):
+    if barred and pool.find_closest_to_fitting(request.need, request.fewest, barred):
         return replace(request, barred=frozenset(barred))
     return request
 

@@ -148,7 +148,7 @@ def build_running_request(
         }
     return PlacementRequest(
         **_build_workload_fields(job, world.rules, job.waits.queued_s, now),
-        need=need.on(need.selector.beside(labels)),
+        need=need.with_selector(need.selector.agreeing_with(labels)),
         nodes=count,
         barred=report.shunned | {place.node_id for place in attempt.nodes},
         avoided=job.turn.node_history.avoided | of_other_types,

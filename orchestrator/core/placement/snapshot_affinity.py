@@ -38,7 +38,7 @@ class SnapshotAffinity:
     def __init__(self, world: ClusterView, now: float) -> None:
         self._world = world
         self._now = now
-        self._kept_sites = {job.id: job.turn.kept for job in world.jobs if job.turn.kept}
+        self._kept_sites = {job.id: job.turn.kept_site for job in world.jobs if job.turn.kept_site}
         self._keeping_names = {name for site in self._kept_sites.values() for name in site.nodes}
         self._ready_ids_by_name: dict[str, list[str]] = defaultdict(list)
         ready = [node for node in world.nodes or () if node.state is NodeState.READY]

@@ -225,7 +225,7 @@ def _has_timer(job: Job) -> bool:
         job.pause.since,
         job.turn.retry_at,
         job.turn.claim,
-        job.turn.kept,
+        job.turn.kept_site,
     )
     return any(timer is not None for timer in timers)
 

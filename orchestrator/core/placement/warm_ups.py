@@ -176,7 +176,7 @@ def list_requests(jobs: Sequence[Job], world: ClusterView) -> list[WarmRequest]:
         if need.selector.same:
             # A replacement must agree with the job's nodes in these labels.
             held = [labels[place.node_id] for place in attempt.nodes if place.node_id in labels]
-            need = need.on(need.selector.beside(held))
+            need = need.with_selector(need.selector.agreeing_with(held))
         report = node_report(job, attempt, world)
         barred = frozenset(job.turn.node_history.avoided).union(
             world.barred.get(job.project, ()), report.shunned if report else ()

@@ -28,9 +28,11 @@ def compute_demand(decided: SchedulingResult, holders: Iterable[RunningJob]) -> 
     nodes_left = MOST_WANTED
     accounts = decided.shares.accounts
     # By project: the GPUs that its limit, and its quota, still allow.
-    below_limit = {name: max(0.0, account.below_limit) for name, account in accounts.items()}
+    below_limit = {name: max(0.0, account.gpus_below_limit) for name, account in accounts.items()}
     in_quota = {
-        name: max(0.0, sum(one.firm_left().values())) if one.project.quota else math.inf
+        name: max(0.0, sum(one.left_for_unpreemptible().values()))
+        if one.project.quota
+        else math.inf
         for name, one in accounts.items()
     }
     for request in decided.queue:

@@ -197,7 +197,7 @@ def _explain_wait(
     ``reason`` and ``text`` say why the nodes have no capacity for it. An obstacle such as the quota
     takes their place, unless the cluster has too few suitable nodes anyway.
     """
-    account = decided.shares.of(request.project)
+    account = decided.shares.account_of(request.project)
     wanted = describe_requirements(request.need, request.fewest)
     project = account.project
     obstacle = decided.obstacles.get(request.id)
@@ -209,8 +209,8 @@ def _explain_wait(
         return (
             Reason.WAITING_FOR_QUOTA,
             (
-                f"{wanted}; project {project.name} uses {format_quantity(account.used, 'GPU')}, "
-                f"and its limit is {project.limit}"
+                f"{wanted}; project {project.name} uses "
+                f"{format_quantity(account.used_gpus, 'GPU')}, and its limit is {project.limit}"
             ),
         )
     if project.quota:
@@ -218,7 +218,7 @@ def _explain_wait(
             f"project {project.name} has a quota of {project.quota_in_words()}, "
             "which has no room left for this job"
         )
-        text += "" if account.untyped else " on the types of GPU that it can get"
+        text += "" if account.has_untyped_quota else " on the types of GPU that it can get"
     else:
         text = (
             f"project {project.name} has no quota, and too few GPUs are outside the quotas of "
@@ -231,7 +231,7 @@ def _describe_quota(decided: SchedulingResult, request: PlacementRequest) -> str
     """Return the clause on whether a job fits its quota or borrows; empty if none applies."""
     if not (decided.shares.has_quotas and request.need.gpus):
         return ""
-    project = decided.shares.of(request.project).project
+    project = decided.shares.account_of(request.project).project
     if request.id in decided.in_quota:
         return (
             f"; it fits into the quota of project {project.name}, "
@@ -250,6 +250,6 @@ def explain_unschedulable(resources: Resources, pool: NodePool) -> WaitExplanati
     """Return why these nodes cannot run a job, however long it waits; None if they can."""
     need = node_requirements(resources)
     count = resources.min_nodes or resources.nodes
-    if pool.large_enough_in_domain(need) >= count:
+    if pool.count_large_enough_in_domain(need) >= count:
         return None
     return WaitExplanation(*explain_no_placement(pool, need, count))

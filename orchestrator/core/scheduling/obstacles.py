@@ -21,7 +21,7 @@ def describe_requirements(need: NodeRequirements, count: int) -> str:
 def explain_no_placement(pool: NodePool, need: NodeRequirements, count: int) -> tuple[Reason, str]:
     """Explain why ``pool.take`` finds no ``count`` nodes."""
     wanted = describe_requirements(need, count)
-    if pool.large_enough_in_domain(need) < count:
+    if pool.count_large_enough_in_domain(need) < count:
         return Reason.WAITING_FOR_NODES, f"{wanted}; {_explain_too_few(pool, need, count)}"
     return Reason.WAITING_FOR_ROOM, f"{wanted}; {_explain_too_full(pool, need, count)}"
 
@@ -31,16 +31,16 @@ def _explain_too_few(pool: NodePool, need: NodeRequirements, count: int) -> str:
     if need.gpus and pool.nodes and not pool.gpus_by_type:
         return "the nodes that take jobs have no GPUs"
     selector = need.selector
-    large_count = pool.large_enough(need)
-    matching_count = pool.matching(selector)
+    large_count = pool.count_large_enough(need)
+    matching_count = pool.count_matching(selector)
     label_values = _describe_label_values(pool, selector)
     if large_count >= count:  # there are enough, but not in one domain
         advice = ""
         if GPU_TYPE in selector.same and len(selector.gpu_types) < 2:
             advice = "; to mix GPU types, list them in resources.gpu_type"
         return (
-            f"{_format_node_count(pool.large_enough_in_domain(need), 'is', 'are')} suitable with "
-            f"the same {_format_label_names(selector.same)}{label_values}{advice}"
+            f"{_format_node_count(pool.count_large_enough_in_domain(need), 'is', 'are')} "
+            f"suitable with the same {_format_label_names(selector.same)}{label_values}{advice}"
         )
     if large_count == len(pool.nodes):  # all are suitable, so the cluster is too small
         return f"{_format_node_count(large_count, 'is', 'are')} ready"
@@ -48,7 +48,7 @@ def _explain_too_few(pool: NodePool, need: NodeRequirements, count: int) -> str:
         return f"{_format_node_count(matching_count, 'matches', 'match')}{label_values}"
     largest = ""
     if not large_count:
-        capacity = describe_capacity(pool.largest(selector, free=False), need.capacity)
+        capacity = describe_capacity(pool.largest_capacity(selector, free=False), need.capacity)
         largest = f"; the largest has {capacity}"
     nodes_are = _format_node_count(large_count, "is", "are", _matching_qualifier(selector))
     return f"{nodes_are} large enough, even when idle{largest}{label_values}"
@@ -58,16 +58,16 @@ def _explain_too_full(pool: NodePool, need: NodeRequirements, count: int) -> str
     """Say why no ``count`` nodes are free now, although the cluster has enough suitable ones."""
     selector = need.selector
     qualifier = _matching_qualifier(need.selector)
-    fitting_count = pool.fitting(need)
+    fitting_count = pool.count_fitting(need)
     if fitting_count >= count:
         return "the free nodes are reserved for a job that is ahead in the queue"
     if fitting_count:
-        differing = [name for name in selector.same if len(pool.values(name)) > 1]
+        differing = [name for name in selector.same if len(pool.count_label_values(name)) > 1]
         in_domain = f" with the same {_format_label_names(differing)}" if differing else ""
         return (
             f"{_format_node_count(fitting_count, 'has', 'have', qualifier)} enough free{in_domain}"
         )
-    best = describe_capacity(pool.largest(selector, free=True), need.capacity)
+    best = describe_capacity(pool.largest_capacity(selector, free=True), need.capacity)
     return (
         f"no{qualifier} node has enough free; "
         f"the{qualifier} node with the most room has {best} free"
@@ -77,8 +77,8 @@ def _explain_too_full(pool: NodePool, need: NodeRequirements, count: int) -> str
 def _describe_label_values(pool: NodePool, selector: NodeSelector) -> str:
     """Say which values the nodes have for each label that matters to a job, or that none has it."""
     text = ""
-    for name in selector.names:
-        values = pool.values(name)
+    for name in selector.label_names:
+        values = pool.count_label_values(name)
         if values:
             listed = _format_items(
                 [

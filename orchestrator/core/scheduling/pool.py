@@ -141,7 +141,7 @@ class NodePool:
         by = self._stack_above_free(sort_keys) if sort_keys else None
         wanted_spares = 0 if preferred else spares
         for selector in need.selector.choices():
-            if self.most(fitting, selector) >= count:
+            if self.count_in_largest_domain(fitting, selector) >= count:
                 columns = self._choose_columns(
                     fitting, selector, count, self.mask(avoided), wanted_spares, by
                 )
@@ -159,7 +159,7 @@ class NodePool:
         """Free capacity for each pair of need and node id. Ignore nodes outside the pool."""
         self._add_capacity(self._free, seats, sign=1.0)
 
-    def expect(self, need: NodeRequirements, ids: Iterable[str]) -> None:
+    def expect_free(self, need: NodeRequirements, ids: Iterable[str]) -> None:
         """Note that capacity on these nodes becomes free soon, or is no longer claimed."""
         self._add_capacity(self._coming, ((need, node_id) for node_id in ids), sign=1.0)
 
@@ -167,7 +167,9 @@ class NodePool:
         """Keep capacity on these nodes from everyone, including capacity that is not free yet."""
         self._add_capacity(self._coming, ((need, node_id) for node_id in ids), sign=-1.0)
 
-    def domains(self, nodes: NodeMask, selector: NodeSelector, count: int) -> list[list[str]]:
+    def split_by_domain(
+        self, nodes: NodeMask, selector: NodeSelector, count: int
+    ) -> list[list[str]]:
         """Return the ids of these nodes, for each domain that has at least ``count`` of them."""
         _, domain_of_node = self._group_by_labels(selector.same)
         domain_sizes = np.bincount(domain_of_node[nodes])
@@ -176,13 +178,15 @@ class NodePool:
             for domain in np.flatnonzero(domain_sizes >= count)
         ]
 
-    def nearest(self, need: NodeRequirements, count: int, barred: Collection[str]) -> list[str]:
+    def find_closest_to_fitting(
+        self, need: NodeRequirements, count: int, barred: Collection[str]
+    ) -> list[str]:
         """Return the ids of the ``count`` nodes of one domain that lack the least for ``need``.
 
         The list is empty if too few nodes are large enough, even when idle.
         """
         eligible = self._mask_large_enough(need) & ~self.mask(barred)
-        if self.most(eligible, need.selector) < count:
+        if self.count_in_largest_domain(eligible, need.selector) < count:
             return []
         lacking = np.maximum(np.array(self.vector(need))[:, None] - self._free, 0.0)
         columns = self._choose_columns(
@@ -190,7 +194,9 @@ class NodePool:
         )
         return self._get_ids(columns)
 
-    def needed_of(self, now: NodePool, need: NodeRequirements, ids: Sequence[str]) -> CapacityTable:
+    def capacity_to_keep(
+        self, now: NodePool, need: NodeRequirements, ids: Sequence[str]
+    ) -> CapacityTable:
         """Return what must stay free in the pool ``now`` for a later start of ``need``.
 
         This pool is the outlook at that start, and ``ids`` are the nodes that the job will use.
@@ -225,31 +231,31 @@ class NodePool:
             for index, node in enumerate(nodes, first_index)
         )
 
-    def usable(self, need: NodeRequirements, count: int) -> set[str]:
+    def find_usable_nodes(self, need: NodeRequirements, count: int) -> set[str]:
         """Return the ids of all nodes on which a job of ``count`` nodes could run."""
         return {
             node_id
-            for domain in self.domains(self._mask_large_enough(need), need.selector, count)
+            for domain in self.split_by_domain(self._mask_large_enough(need), need.selector, count)
             for node_id in domain
         }
 
-    def matching(self, selector: NodeSelector) -> int:
+    def count_matching(self, selector: NodeSelector) -> int:
         """Return how many nodes have the right labels."""
         return int(np.count_nonzero(self._mask_matching(selector)))
 
-    def large_enough(self, need: NodeRequirements) -> int:
+    def count_large_enough(self, need: NodeRequirements) -> int:
         """Return how many nodes have the right labels, and are large enough when idle."""
         return int(np.count_nonzero(self._mask_large_enough(need)))
 
-    def large_enough_in_domain(self, need: NodeRequirements) -> int:
-        """Like ``large_enough``, but in one domain."""
-        return self.most(self._mask_large_enough(need), need.selector)
+    def count_large_enough_in_domain(self, need: NodeRequirements) -> int:
+        """Like ``count_large_enough``, but in one domain."""
+        return self.count_in_largest_domain(self._mask_large_enough(need), need.selector)
 
-    def fitting(self, need: NodeRequirements) -> int:
+    def count_fitting(self, need: NodeRequirements) -> int:
         """Return how many nodes of one domain have enough free now, including reserved ones."""
-        return self.most(self._mask_sufficient(self._free, need), need.selector)
+        return self.count_in_largest_domain(self._mask_sufficient(self._free, need), need.selector)
 
-    def largest(self, selector: NodeSelector, *, free: bool) -> Capacity:
+    def largest_capacity(self, selector: NodeSelector, *, free: bool) -> Capacity:
         """Return the ``free`` or else the total capacity of the matching node that has the most.
 
         Nodes are compared by the scarcest resource first.
@@ -267,7 +273,7 @@ class NodePool:
     def label_names(self) -> set[str]:
         return {name for node in self.nodes for name in node.labels}
 
-    def values(self, name: str) -> dict[str, int]:
+    def count_label_values(self, name: str) -> dict[str, int]:
         """Return how many nodes have each value of a label."""
         values, group_of_node = self._group_by_labels((name,))
         return {
@@ -348,7 +354,7 @@ class NodePool:
     def _get_ids(self, columns: IndexArray) -> list[str]:
         return [self.nodes[column].id for column in columns.tolist()]
 
-    def most(self, nodes: NodeMask, selector: NodeSelector) -> int:
+    def count_in_largest_domain(self, nodes: NodeMask, selector: NodeSelector) -> int:
         """Return the largest number of these nodes that share a domain."""
         domain_labels, domain_of_node = self._group_by_labels(selector.same)
         if len(domain_labels) < 2:
@@ -365,7 +371,7 @@ class NodePool:
         """Return the nodes whose labels the selector accepts."""
         if selector not in self._matching_masks:
             mask = np.ones(len(self.nodes), bool)
-            for name in selector.names:
+            for name in selector.label_names:
                 # Ask the selector once for each value of the label, not for each node.
                 values, group_of_node = self._group_by_labels((name,))
                 is_allowed = np.array([selector.allows(name, value) for (value,) in values], bool)

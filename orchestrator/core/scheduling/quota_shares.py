@@ -51,8 +51,8 @@ class _UnassignedGpus(NamedTuple):
 class QuotaAccount:
     """One project's use of GPUs, measured against its quota and its limit.
 
-    ``holders``: its jobs that hold nodes, in the project's order. ``used``: their GPUs. ``types``:
-    the GPU type of each node.
+    ``holders``: its jobs that hold nodes, in the project's order. ``used_gpus``: their GPUs.
+    ``types``: the GPU type of each node.
     """
 
     def __init__(
@@ -61,17 +61,17 @@ class QuotaAccount:
         self.project = project
         self._gpu_type_by_node = types
         self.holders = sorted(holders, key=_KEY)
-        self.used: float = sum(map(attrgetter("gpus"), self.holders))
+        self.used_gpus: float = sum(map(attrgetter("gpus"), self.holders))
         self._evicted_gpus = 0.0  # GPUs that victims still hold
         self._guaranteed_gpus = sum(project.quota.values())
         # True if no quota of the project names a GPU type.
-        self.untyped = project.quota.keys() <= {ANY_TYPE}
+        self.has_untyped_quota = project.quota.keys() <= {ANY_TYPE}
         self._cached_usage: _QuotaUsage | None = None
         self._cached_unpreemptible: Counter[str] | None = None
 
     def add(self, holder: RunningJob) -> None:
         insort(self.holders, holder, key=_KEY)
-        self.used += holder.gpus
+        self.used_gpus += holder.gpus
         self._cached_usage = None
         if self._cached_unpreemptible is not None and not holder.preemptible:
             self._cached_unpreemptible.update(self._count_gpus_by_type(holder, holder.nodes))
@@ -82,7 +82,7 @@ class QuotaAccount:
         It is not asked for more until it has left them.
         """
         self.holders.remove(holder)
-        self.used -= holder.gpus
+        self.used_gpus -= holder.gpus
         self._evicted_gpus += holder.need.gpus * len(nodes)
         self._cached_usage = None
         self._cached_unpreemptible = None
@@ -91,18 +91,18 @@ class QuotaAccount:
             self.add(replace(holder, nodes=kept_nodes, idle=frozenset(), stays=True))
 
     @property
-    def below_limit(self) -> float:
+    def gpus_below_limit(self) -> float:
         """How many more GPUs the project may have now.
 
         A victim counts until it has left, because it may turn out unable to.
         """
         if self.project.limit is None:
             return math.inf
-        return self.project.limit - self.used - self._evicted_gpus
+        return self.project.limit - self.used_gpus - self._evicted_gpus
 
     def share(self, change: float = 0.0) -> float:
         """Return the borrowed GPUs per weight, after a ``change`` of the usage."""
-        return max(0.0, self.used + change - self._guaranteed_gpus) / self.project.weight
+        return max(0.0, self.used_gpus + change - self._guaranteed_gpus) / self.project.weight
 
     def quota_left(self, key: QueueKey) -> GpuCounts:
         """Return the GPUs of each quota that are left for a job at the queue position ``key``."""
@@ -124,7 +124,7 @@ class QuotaAccount:
             for name in self._sum_by_quota(self._count_gpus_by_type(holder, holder.nodes))
         )
 
-    def covered(self, holder: RunningJob) -> int:
+    def count_covered_nodes(self, holder: RunningJob) -> int:
         """Return how many nodes of a borrower are within the quota."""
         return self._get_usage().borrowed.get(holder, 0)
 
@@ -137,7 +137,7 @@ class QuotaAccount:
                 self._cached_unpreemptible.update(self._count_gpus_by_type(holder, holder.nodes))
         return self._cached_unpreemptible
 
-    def firm_left(self) -> GpuCounts:
+    def left_for_unpreemptible(self) -> GpuCounts:
         """Return by quota what is left for more jobs that cannot be preempted."""
         return self._get_usage().left(0)
 
@@ -146,7 +146,7 @@ class QuotaAccount:
         if self._cached_usage is None:
             # The jobs that cannot be preempted come first.
             left = _subtract_gpus(self.project.quota, self._sum_by_quota(self.unpreemptible_gpus))
-            if self.untyped:
+            if self.has_untyped_quota:
                 self._cached_usage = _assign_single_quota(self.holders, left.get(ANY_TYPE, 0.0))
             else:
                 self._cached_usage = self._assign_typed_quotas(left)
@@ -159,7 +159,7 @@ class QuotaAccount:
         for holder in self.holders:
             if holder.preemptible:
                 covered, left = self._cover_job(left, holder)
-                if covered < len(holder.training):
+                if covered < len(holder.training_nodes):
                     borrowed[holder] = covered
             left_after.append(left)
         return _QuotaUsage(left_after.__getitem__, borrowed)
@@ -171,11 +171,13 @@ class QuotaAccount:
         """
         if not holder.gpus:
             return 0, left
-        size = len(holder.training)
-        smallest_size = size - holder.surplus
+        size = len(holder.training_nodes)
+        smallest_size = size - holder.surplus_nodes
         # Try all its nodes first, then each size that it can shrink to.
         for count in range(size, smallest_size - 1, -1):
-            used = self._sum_by_quota(self._count_gpus_by_type(holder, holder.training[:count]))
+            used = self._sum_by_quota(
+                self._count_gpus_by_type(holder, holder.training_nodes[:count])
+            )
             if all(left.get(name, 0.0) >= gpus for name, gpus in used.items()):
                 return count, _subtract_gpus(left, used)
         return 0, left
@@ -217,9 +219,10 @@ def _assign_single_quota(holders: Sequence[RunningJob], left: float) -> _QuotaUs
         if holder.lendable <= left:
             borrowed.pop(holder, None)
             left -= holder.lendable
-        elif holder.surplus:
+        elif holder.surplus_nodes:
             covered_nodes = int(left // holder.need.gpus)
-            if covered_nodes >= len(holder.training) - holder.surplus:  # it can shrink to them
+            # It can shrink to them.
+            if covered_nodes >= len(holder.training_nodes) - holder.surplus_nodes:
                 borrowed[holder] = covered_nodes
                 left -= holder.need.gpus * covered_nodes
         left_after.append(left)
@@ -254,12 +257,12 @@ class QuotaAccounts:
             name: QuotaAccount(rules.project(name), jobs, types)
             for name, jobs in holders_by_project.items()
         }
-        self.with_spares = [
+        self.holders_with_spares = [
             holder for jobs in holders_by_project.values() for holder in jobs if holder.idle
         ]
         self.has_quotas = any(project.quota for project in rules.projects.values())
 
-    def of(self, project: str) -> QuotaAccount:
+    def account_of(self, project: str) -> QuotaAccount:
         """Return the account of a project. Open an empty one if it has none yet."""
         if project not in self.accounts:
             self.accounts[project] = QuotaAccount(
@@ -271,10 +274,10 @@ class QuotaAccounts:
         """Return how many GPUs of each type fit into what is ``left`` of the quotas."""
         return {kind: left.get(account.project.quota_name(kind), 0.0) for kind in self.capacity}
 
-    def firm_left(self, account: QuotaAccount) -> GpuCounts:
+    def left_for_unpreemptible(self, account: QuotaAccount) -> GpuCounts:
         """Return how many more GPUs of each type a project's unpreemptible jobs may get."""
         if account.project.quota:
-            return self.by_type(account, account.firm_left())
+            return self.by_type(account, account.left_for_unpreemptible())
         # All projects without a quota share the GPUs that are in no quota.
         used: Counter[str] = Counter()
         for other in self.accounts.values():
@@ -286,17 +289,17 @@ class QuotaAccounts:
             for gpu_type, gpus in self.unassigned.by_type.items()
         }
 
-    def held_back(self, queue: Sequence[PlacementRequest]) -> dict[str, bool]:
+    def find_held_back(self, queue: Sequence[PlacementRequest]) -> dict[str, bool]:
         """Return the requests of one project that must wait for a larger one ahead of them.
 
         Requests that cannot be preempted would use up the quota or the limit for good, so the
         larger one would never get its turn. The result maps their ids to True if the larger one
         waits for the limit, and to False if it waits for the quota.
         """
-        account = self.of(queue[0].project)
+        account = self.account_of(queue[0].project)
         limit = account.project.limit
         # These GPUs are still open to jobs that cannot be preempted.
-        quota_left = self.firm_left(account) if self.has_quotas else {}
+        quota_left = self.left_for_unpreemptible(account) if self.has_quotas else {}
         limit_left = math.inf if limit is None else limit - account.unpreemptible_gpus.total()
         # A request for more than this can never start, so it holds back no other.
         if account.project.quota:
@@ -329,7 +332,7 @@ class QuotaAccounts:
         return must_wait
 
     @cached_property
-    def jobs_on(self) -> Counter[str]:
+    def job_count_by_node(self) -> Counter[str]:
         """How many jobs each node has."""
         return Counter(
             node

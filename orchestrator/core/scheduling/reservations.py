@@ -56,7 +56,7 @@ class BackfillReservation:
         def fits(ended: int) -> bool:
             pool = self._pool_after_ends(ended)
             free_nodes = pool.nodes_with_capacity(need, request.barred)
-            return pool.most(free_nodes, need.selector) >= request.fewest
+            return pool.count_in_largest_domain(free_nodes, need.selector) >= request.fewest
 
         # Binary search for the lowest count with which the job fits.
         return bisect_left(range(len(self._ending) + 1), True, key=fits)
@@ -85,14 +85,14 @@ class BackfillReservation:
     @cached_property
     def nodes(self) -> list[str]:
         """The ids of the reserved nodes: those that will be closest to fitting at its start."""
-        return self._pool_at_start.nearest(
+        return self._pool_at_start.find_closest_to_fitting(
             self.bid.need, self.bid.request.fewest, self.bid.request.barred
         )
 
     @cached_property
-    def kept(self) -> CapacityTable:
+    def kept_capacity(self) -> CapacityTable:
         """The free capacity that others must leave."""
-        return self._pool_at_start.needed_of(self._pool, self.bid.need, self.nodes)
+        return self._pool_at_start.capacity_to_keep(self._pool, self.bid.need, self.nodes)
 
 
 def find_barred_nodes(
@@ -111,5 +111,9 @@ def reserved_capacity(
 
     Reservations overlap, because their jobs can use the same nodes in turn.
     """
-    tables = [reservation.kept for reservation in reservations if not reservation.admits(bid, now)]
+    tables = [
+        reservation.kept_capacity
+        for reservation in reservations
+        if not reservation.admits(bid, now)
+    ]
     return reduce(np.maximum, tables) if tables else None

@@ -42,11 +42,11 @@ from orchestrator.core.scheduling.reservations import (
 from orchestrator.core.scheduling.victims import CappedRequest
 
 CONFIRM_S = 2.0  # before victims are asked: Ray may not list capacity yet that has just become free
-CLAIM_S = 1200.0  # for victims to leave; more than a final checkpoint may take
+CLAIM_TIMEOUT_S = 1200.0  # for victims to leave; more than a final checkpoint may take
 # These two limit the time of a pass. The next pass does the rest.
 MOST_STARTS = 500
-MOST_SEATS = 10_000  # preemption candidates that the searches for victims may look at
-SEARCH_SEATS = 50  # each search costs as much as looking at this many more candidates
+MAX_CANDIDATES_PER_PASS = 10_000  # preemption candidates that the searches for victims may look at
+SEARCH_COST_IN_CANDIDATES = 50  # each search costs as much as looking at this many more candidates
 _OVERDUE_SHARE = -1.0  # sorts before every real share
 _WORKLOAD_FIELDS = [one.name for one in fields(SchedulerWorkload)]
 WarmNodesByJob = Mapping[str, Sequence[str]]  # see ``ClusterView.warm_nodes``
@@ -114,9 +114,9 @@ class _SchedulerPass:
         self.holders = {holder.id: holder for holder in holders if not holder.leaving}
         for holder in holders:
             if holder.leaving:
-                pool.expect(holder.need, holder.releasing + holder.nodes)
+                pool.expect_free(holder.need, holder.releasing + holder.nodes)
             elif holder.releasing:
-                pool.expect(holder.need, holder.releasing)
+                pool.expect_free(holder.need, holder.releasing)
         self.shares = QuotaAccounts(rules, self.holders.values(), gpu_types, pool.gpus_by_type)
         self.result = SchedulingResult(pool, self.shares)
         self._holders_with_known_end = [
@@ -196,7 +196,7 @@ class _SchedulerPass:
             # Preemptible jobs are never held back, because they can make room later.
             if not is_capped or all(request.preemptible for request in queue):
                 continue
-            for job_id, is_at_limit in self.shares.held_back(queue).items():
+            for job_id, is_at_limit in self.shares.find_held_back(queue).items():
                 self._held_back[job_id] = (
                     SchedulingObstacle.LIMIT if is_at_limit else SchedulingObstacle.QUOTA
                 )
@@ -217,11 +217,11 @@ class _SchedulerPass:
             if not borrowers[name]
         ]
         for request in heapq.merge(*quota_queues, key=lambda request: request.key.across_projects):
-            account = self.shares.of(request.project)
+            account = self.shares.account_of(request.project)
             claimant = self._claimants.get(request.id)
             # This shortcut keeps long queues fast: an equal request has just got nothing.
             if (
-                account.untyped
+                account.has_untyped_quota
                 and request.shape in self._hopeless_shapes
                 and request.claim is None
                 and request.id not in self._held_back
@@ -246,7 +246,7 @@ class _SchedulerPass:
 
         Append the others to ``borrowers``.
         """
-        account = self.shares.of(queue[0].project)
+        account = self.shares.account_of(queue[0].project)
         # What is left only shrinks along the queue, so a larger request needs no new lookup.
         most_gpus_left = math.inf
         for request in queue:
@@ -286,7 +286,7 @@ class _SchedulerPass:
             request = queues[project][index]
             if request.overdue:
                 return _OVERDUE_SHARE, request.key.submission_order, project, index
-            share = self.shares.of(project).share(request.need.gpus * request.fewest)
+            share = self.shares.account_of(project).share(request.need.gpus * request.fewest)
             return share, request.key.across_projects, project, index
 
         # The heap has the first remaining request of each project.
@@ -314,7 +314,9 @@ class _SchedulerPass:
         allowed_gpus = quota_left
         may_borrow = request.preemptible or request.replaces
         if not in_quota and not may_borrow and need.gpus and self.shares.has_quotas:
-            allowed_gpus = self.shares.firm_left(self.shares.of(request.project))
+            allowed_gpus = self.shares.left_for_unpreemptible(
+                self.shares.account_of(request.project)
+            )
         if allowed_gpus is None:  # no quota restricts it
             return CappedRequest(request, need, nodes, in_quota)
         allowed_nodes_by_type = {
@@ -333,7 +335,7 @@ class _SchedulerPass:
             gpu_types = frozenset(
                 gpu_type for gpu_type, allowed in allowed_nodes_by_type.items() if allowed >= nodes
             )
-            need = need.on(need.selector.only(gpu_types))
+            need = need.with_selector(need.selector.only_gpu_types(gpu_types))
         return CappedRequest(request, need, nodes, in_quota)
 
     # one request
@@ -352,15 +354,15 @@ class _SchedulerPass:
         Return the obstacle in its way. None means that it was placed, or only lacks capacity.
         """
         request = bid.request
-        account = self.shares.of(bid.request.project)
+        account = self.shares.account_of(bid.request.project)
         if len(self.result.placed) >= MOST_STARTS:
             return SchedulingObstacle.NEXT_PASS
         if request.id in self._claimants:
-            if account.below_limit >= 0:  # else its victims in the project must leave first
+            if account.gpus_below_limit >= 0:  # else its victims in the project must leave first
                 self._place(bid, self.result.reservations)
             return None
-        if account.below_limit < bid.need.gpus * bid.nodes and bid.need.gpus:
-            nodes_within_limit = int(account.below_limit // bid.need.gpus)
+        if account.gpus_below_limit < bid.need.gpus * bid.nodes and bid.need.gpus:
+            nodes_within_limit = int(account.gpus_below_limit // bid.need.gpus)
             bid = bid._replace(nodes=max(request.fewest, min(bid.nodes, nodes_within_limit)))
             if nodes_within_limit < request.fewest:
                 return None if self._claim_within_limit(bid) else SchedulingObstacle.LIMIT
@@ -382,7 +384,9 @@ class _SchedulerPass:
         """
         if bid.request.only_spares:  # no job makes room for spares
             return False
-        limit_victims = victims.find_victims_over_limit(bid, self.shares.of(bid.request.project))
+        limit_victims = victims.find_victims_over_limit(
+            bid, self.shares.account_of(bid.request.project)
+        )
         return limit_victims is not None and self._claim_or_reserve(bid, limit_victims)
 
     def _place(self, bid: CappedRequest, reservations: Sequence[BackfillReservation]) -> bool:
@@ -398,12 +402,12 @@ class _SchedulerPass:
         if (bid.need, request.fewest) in self._needs_without_capacity:
             return False
         free_nodes = self.pool.nodes_with_capacity(bid.need)
-        if self.pool.most(free_nodes, bid.need.selector) < request.fewest:
+        if self.pool.count_in_largest_domain(free_nodes, bid.need.selector) < request.fewest:
             self._needs_without_capacity.add((bid.need, request.fewest))
             return False
         reserved = reserved_capacity(bid, reservations, self.now)
         allowed_nodes = self.pool.nodes_with_capacity(bid.need, request.barred, reserved)
-        count = min(bid.nodes, self.pool.most(allowed_nodes, bid.need.selector))
+        count = min(bid.nodes, self.pool.count_in_largest_domain(allowed_nodes, bid.need.selector))
         if count < request.fewest:
             return False
         taken = self.pool.take(
@@ -431,9 +435,9 @@ class _SchedulerPass:
         request = bid.request
         count = len(claim.nodes)
         claimed_types = frozenset(self.pool.gpu_type(node) for node in claim.nodes)
-        need = request.need.on(request.need.selector.only(claimed_types))
+        need = request.need.with_selector(request.need.selector.only_gpu_types(claimed_types))
         # Lift the claim for now, or it would keep the capacity from its own job too.
-        self.pool.expect(need, claim.nodes)
+        self.pool.expect_free(need, claim.nodes)
         among = self.pool.nodes_with_capacity(need) & self.pool.mask(claim.nodes)
         if among.sum() < count:
             among |= self.pool.nodes_with_capacity(
@@ -455,7 +459,7 @@ class _SchedulerPass:
         holder = RunningJob(
             **{name: getattr(request, name) for name in _WORKLOAD_FIELDS}, nodes=nodes, stays=True
         )
-        self.shares.of(request.project).add(holder)
+        self.shares.account_of(request.project).add(holder)
         return holder
 
     # claims
@@ -469,15 +473,15 @@ class _SchedulerPass:
         request = bid.request
         skips_search = (
             request.shape in self._searched_shapes
-            or self._candidates_examined > MOST_SEATS
-            or self.pool.large_enough_in_domain(bid.need) < request.fewest
+            or self._candidates_examined > MAX_CANDIDATES_PER_PASS
+            or self.pool.count_large_enough_in_domain(bid.need) < request.fewest
         )
         if skips_search:
             lacks_capacity = (request.need, request.fewest) in self._needs_without_capacity
             if lacks_capacity and not limit_victims:
                 self._hopeless_shapes.add(request.shape)
             return False
-        self._candidates_examined += SEARCH_SEATS
+        self._candidates_examined += SEARCH_COST_IN_CANDIDATES
         # Listed lazily, because earlier victims may already leave enough capacity.
         get_tiers = cache(partial(self._list_candidates, bid, limit_victims))
         before = self.pool.outlook()
@@ -613,10 +617,10 @@ class _SchedulerPass:
         if eviction.remedy is not EvictionKind.SUSPEND:
             leaving &= set(eviction.nodes)
         self._vacated_nodes[holder.id] = leaving
-        self.pool.expect(holder.need, leaving)
+        self.pool.expect_free(holder.need, leaving)
         # For each new node that it moves to, one old node stays in its project's account.
         new_node_count = len(set(eviction.to) - set(holder.nodes))
-        self.shares.of(holder.project).remove(holder, sorted(leaving)[new_node_count:])
+        self.shares.account_of(holder.project).remove(holder, sorted(leaving)[new_node_count:])
 
     def _find_remaining_victims(
         self, claim: CapacityClaim
@@ -633,7 +637,7 @@ class _SchedulerPass:
 
     def _is_binding(self, request: PlacementRequest, claim: CapacityClaim) -> bool:
         """Return whether a saved claim still holds."""
-        has_expired = self.now - claim.due_at > CLAIM_S
+        has_expired = self.now - claim.due_at > CLAIM_TIMEOUT_S
         if has_expired or not claim.evictions:
             return False
         suits_request = request.fewest <= len(claim.nodes) <= request.nodes
@@ -661,12 +665,12 @@ class _SchedulerPass:
         still be borrowers. ``staying``: the victims that have not left yet.
         """
         freed_gpus = sum(holder.gpus for holder, _ in staying if holder.project == request.project)
-        account = self.shares.of(request.project)
+        account = self.shares.account_of(request.project)
         gpus = request.need.gpus * len(claim.nodes)
         if (
             gpus
             and account.project.limit is not None
-            and account.used - freed_gpus + gpus > account.project.limit
+            and account.used_gpus - freed_gpus + gpus > account.project.limit
         ):
             return False
         victims_in_other_projects = (
@@ -675,7 +679,8 @@ class _SchedulerPass:
             if holder.project != request.project and eviction.remedy is not EvictionKind.SPARE
         )
         return all(
-            self.shares.of(holder.project).borrows(holder) for holder in victims_in_other_projects
+            self.shares.account_of(holder.project).borrows(holder)
+            for holder in victims_in_other_projects
         )
 
     def _has_capacity(

@@ -65,7 +65,7 @@ class VictimSelection(NamedTuple):
     """The ids of the nodes that a waiting job claims, and the candidates that must leave them."""
 
     nodes: tuple[str, ...]
-    seats: tuple[PreemptionCandidate, ...]
+    candidates: tuple[PreemptionCandidate, ...]
 
 
 class _EvictionPrice(NamedTuple):
@@ -90,11 +90,11 @@ def list_candidates(
     Borrowers and jobs within the quota have one tier per priority and level.
     """
     tiers: dict[tuple[int, ...], list[PreemptionCandidate]] = {}
-    bid_account = shares.of(bid.request.project)
+    bid_account = shares.account_of(bid.request.project)
     for account in shares.accounts.values():
         behind: Iterable[tuple[RunningJob, tuple[str, ...]]]
         if account is bid_account:
-            behind = [(holder, holder.training) for holder in _find_jobs_behind(bid, account)]
+            behind = [(holder, holder.training_nodes) for holder in _find_jobs_behind(bid, account)]
         else:
             behind = _find_preemptible_borrowers(bid, shares, account)
         for holder, nodes in behind:
@@ -110,8 +110,8 @@ def list_candidates(
                 tier = tiers.setdefault((kind, priority, -holder.level), [])
             cost = holder.cost
             tier += [PreemptionCandidate(holder, node, cost, free_at) for node in nodes]
-    for holder in shares.with_spares:
-        account = shares.of(holder.project)
+    for holder in shares.holders_with_spares:
+        account = shares.account_of(holder.project)
         # A holder that is a victim already has been removed from its account.
         if holder in account.holders and _must_give_up_spares(bid, bid_account, account, holder):
             tiers.setdefault((_SPARES_TIER,), []).extend(
@@ -160,16 +160,17 @@ def _find_preemptible_borrowers(
     much that the other project keeps at least as high a share as its own.
     """
     request = bid.request
-    bid_share = shares.of(bid.request.project).share(bid.need.gpus * bid.nodes)
+    bid_share = shares.account_of(bid.request.project).share(bid.need.gpus * bid.nodes)
     # The other project can lose this many GPUs, and still have no lower share.
     excess_gpus = (other.share() - bid_share) * other.project.weight + ROUNDING
     if not (bid.in_quota or request.overdue or 0 < bid_share <= other.share()):
         return
     for holder in filter(other.borrows, reversed(other.holders)):
-        nodes = holder.training
-        if holder.surplus:  # it may lose only some, and those that it has alone are of most use
-            most_shared_first = sorted(nodes, key=lambda node: -shares.jobs_on[node])
-            nodes = tuple(most_shared_first[other.covered(holder) :])
+        nodes = holder.training_nodes
+        # It may lose only some, and those that it has alone are of most use.
+        if holder.surplus_nodes:
+            most_shared_first = sorted(nodes, key=lambda node: -shares.job_count_by_node[node])
+            nodes = tuple(most_shared_first[other.count_covered_nodes(holder) :])
         is_more_overdue = request.overdue and (
             not holder.overdue or holder.key.submission_order > request.key.submission_order
         )
@@ -182,7 +183,7 @@ def _find_preemptible_borrowers(
             if excess_nodes >= len(nodes):
                 count = len(nodes)
             else:  # it may only shrink
-                count = min(excess_nodes, holder.surplus, bid.nodes)
+                count = min(excess_nodes, holder.surplus_nodes, bid.nodes)
             if count:
                 excess_gpus -= holder.need.gpus * count
                 yield holder, nodes[-count:]
@@ -194,7 +195,7 @@ def find_victims_over_limit(bid: CappedRequest, account: QuotaAccount) -> list[R
     None: too few are behind it.
     """
     assert account.project.limit is not None
-    excess_gpus = account.used + bid.need.gpus * bid.nodes - account.project.limit
+    excess_gpus = account.used_gpus + bid.need.gpus * bid.nodes - account.project.limit
     chosen = list[RunningJob]()
     # A bid within the quota also beats jobs ahead of it whose GPU types have no quota.
     borrowers = filter(account.has_no_quota_for, reversed(account.holders)) if bid.in_quota else ()
@@ -225,17 +226,17 @@ def choose_victims(
         offered += tier
         after.give_back((candidate.holder.need, candidate.node) for candidate in tier)
         fitting = after.nodes_with_capacity(bid.need, barred)
-        if after.most(fitting, bid.need.selector) >= count:
+        if after.count_in_largest_domain(fitting, bid.need.selector) >= count:
             candidates_by_node: dict[str, list[PreemptionCandidate]] = {}
             for candidate in offered:
                 candidates_by_node.setdefault(candidate.node, []).append(candidate)
-            domains = after.domains(fitting, bid.need.selector, count)
+            domains = after.split_by_domain(fitting, bid.need.selector, count)
             return min(
                 (
                     _choose_cheapest(before, bid, count, nodes, candidates_by_node)
                     for nodes in domains
                 ),
-                key=lambda choice: _compute_price(choice.seats),
+                key=lambda choice: _compute_price(choice.candidates),
             )
     return None
 
@@ -343,7 +344,7 @@ def plan_evictions(
 ) -> list[tuple[RunningJob, PlannedEviction]]:
     """Return the cheapest remedy for each victim. Claims the capacity to which victims move."""
     nodes_by_victim: dict[RunningJob, list[str]] = {}
-    for candidate in choice.seats:
+    for candidate in choice.candidates:
         nodes_by_victim.setdefault(candidate.holder, []).append(candidate.node)
     return [
         (holder, _plan_eviction(pool, holder, tuple(nodes), choice.nodes))
@@ -362,11 +363,11 @@ def _plan_eviction(
     if not lost_training_count:
         return PlannedEviction(holder.id, holder.attempt, EvictionKind.SPARE, nodes)
     if holder.moves:
-        need = holder.need.on(holder.need.selector.beside(holder.labels))
+        need = holder.need.with_selector(holder.need.selector.agreeing_with(holder.labels))
         elsewhere = pool.nodes_with_capacity(need, {*claimed, *holder.nodes, *holder.barred})
         remaining_spares = holder.idle - set(nodes)
         new_node_count = max(0, lost_training_count - len(remaining_spares))
-        if pool.most(elsewhere, need.selector) >= new_node_count:
+        if pool.count_in_largest_domain(elsewhere, need.selector) >= new_node_count:
             destinations: list[str] = []
             if new_node_count:  # choose them in a copy of the pool, because they are only claimed
                 destinations = pool.outlook().take(need, new_node_count, among=elsewhere) or []

@@ -15,8 +15,8 @@ from typing import Any
 from pydantic import ValidationError
 
 from keepstep.common.validation.field_paths import (
-    ENTRIES,
     GOAL_REQUIRED,
+    USER_NAMED_SECTIONS,
     lacks_goal,
     split_field_name,
 )
@@ -110,7 +110,9 @@ def _flatten_changes(changes: Mapping[str, Any]) -> Iterator[tuple[tuple[str, ..
         if path[0] == "start_from":
             raise InvalidSpecError(FieldError("start_from", NOT_OF_A_RETRY))
         info = JobSpec.model_fields.get(name)
-        has_entries = info is not None and (name in ENTRIES or section_model(info) is not None)
+        has_entries = info is not None and (
+            name in USER_NAMED_SECTIONS or section_model(info) is not None
+        )
         if has_entries and isinstance(value, Mapping):
             for entry_name, entry_value in value.items():
                 yield (name, str(entry_name)), entry_value
@@ -145,7 +147,7 @@ def _set_field(document: dict[str, Any], path: tuple[str, ...], value: Any) -> N
                 )
             )
         section_values[name] = {**(siblings or {}), below[0]: value}
-    elif value is not None or section not in ENTRIES:
+    elif value is not None or section not in USER_NAMED_SECTIONS:
         section_values[name] = value
     elif name in section_values:
         del section_values[name]

@@ -579,9 +579,8 @@ class JobSpec(SpecSection):
         gpus = self.resources.gpus_per_node
         about_strategy = find_strategy(self.framework, self.strategy).caveat
         about_sharing = sharing_caveat(self.framework, self.resources.processes_per_node, gpus)
-        about_ranks = (
-            about_strategy or about_sharing or self._idle_caveat
-        )  # only the first is shown
+        # Only the first is shown.
+        about_ranks = about_strategy or about_sharing or self._idle_caveat
         caveats = (about_ranks, confinement_caveat(self.env, gpus))
         return ". ".join(caveat for caveat in caveats if caveat)
 

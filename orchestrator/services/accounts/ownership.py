@@ -44,12 +44,12 @@ class OwnershipService(ScopedService):
 
         These are the user and their projects. None means all owners.
         """
-        projects = self.principal.reach(permission)
+        projects = self.principal.list_permitted_projects(permission)
         if projects is None:
             return None
         return {f"user:{self.principal.user}", *(f"project:{name}" for name in projects)}
 
-    def sent(self, item: str) -> None:
+    def record_content_sent(self, item: str) -> None:
         """Note that the principal has proved to have the content."""
         if self._list_owner_names(Permission.RUN) is not None:  # else they may use all items
             self._store.add_owner([item], f"user:{self.principal.user}")
@@ -58,7 +58,7 @@ class OwnershipService(ScopedService):
     def _sender_name(self) -> str:
         return SENDER_PREFIX + self.principal.user
 
-    def began(self, upload_id: str) -> None:
+    def record_manifest_sent(self, upload_id: str) -> None:
         """Note that the principal has sent the manifest of an upload."""
         if not self.may_use(upload_id):
             self._store.add_owner([upload_id], self._sender_name)
@@ -70,7 +70,7 @@ class OwnershipService(ScopedService):
         """Return the user's name if they must still prove that they have the upload's content."""
         return None if self.may_use(upload_id) else self.principal.user
 
-    def used_by(self, spec: JobSpec, project: str) -> None:
+    def add_project_as_owner(self, spec: JobSpec, project: str) -> None:
         """Make a project an owner of the bundle and the uploads that its new job uses."""
         self._store.add_owner(
             filter(None, (spec.bundle, *list_upload_ids(spec).values())), f"project:{project}"
@@ -87,7 +87,7 @@ class OwnershipService(ScopedService):
             None if owner_names is None else self._store.items_of({*owner_names, self._sender_name})
         )
 
-    def require_sole(self, item: str, is_complete: bool) -> None:
+    def require_sole_owner(self, item: str, is_complete: bool) -> None:
         """Raise ForbiddenError if the principal may not delete an item, because others own it too.
 
         Someone who only began to send an upload that is now complete can neither delete it nor

@@ -26,7 +26,7 @@ from orchestrator.principal import Principal, ScopedService
 SECRET = re.compile(r"ks_[A-Za-z0-9_-]{43}")  # the prefix lets scanners find a leaked token
 LAST_USE_PRECISION_S = 60.0  # of a token's last use, so that most requests need no write
 KEEP_EXPIRED_S = 30 * DAY  # expired tokens stay listed for this long
-MOST_TOKENS = 100  # of one user
+MAX_TOKENS_PER_USER = 100  # of one user
 
 
 class UserService(ScopedService):
@@ -166,10 +166,11 @@ class UserService(ScopedService):
             raise ForbiddenError("only an admin may create a token for another user")
         existing_tokens = self._store.tokens(self._require_user(user).name)
         valid_tokens = [token for token in existing_tokens if token.expires_at > now]
-        if len(valid_tokens) >= MOST_TOKENS:
+        if len(valid_tokens) >= MAX_TOKENS_PER_USER:
             raise RefusedError(
                 "too_many_tokens",
-                f"user {user} has {MOST_TOKENS} tokens, which is the limit; revoke one first",
+                f"user {user} has {MAX_TOKENS_PER_USER} tokens, which is the limit; "
+                "revoke one first",
             )
         expires_at = now + days * DAY
         if not self._is_admin and asking_token is not None:

@@ -34,7 +34,7 @@ class InventoryUpdater:
         Raises Unavailable if storage does not respond.
         """
         in_database = self._store.checkpoint_urls(job.id)
-        in_storage = self._stored.listed(self._folder_of(job), expected=bool(in_database))
+        in_storage = self._stored.list_records(self._folder_of(job), expected=bool(in_database))
         own_records = {
             url: record
             for url, record in in_storage.items()
@@ -48,7 +48,7 @@ class InventoryUpdater:
         if new or gone:
             self._store.relist(job.id, sorted(new, key=lambda record: record.committed_at), gone)
 
-    def settle(self, job_id: str) -> None:
+    def refresh_after_attempt(self, job_id: str) -> None:
         """Update the list after an attempt has ended.
 
         Logs errors instead of raising them: the job has ended in any case.

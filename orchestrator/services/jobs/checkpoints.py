@@ -16,7 +16,11 @@ from orchestrator.principal import ScopedService
 from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from orchestrator.services.jobs.references import DataReferences
 from orchestrator.services.jobs.service import JobService
-from orchestrator.services.jobs.start_from import NEWEST, explain_no_checkpoint, find_newest_valid
+from orchestrator.services.jobs.start_from import (
+    CHECKPOINTS_SEARCHED,
+    explain_no_checkpoint,
+    find_newest_valid,
+)
 from workers.contract.messages import CheckpointCheck
 
 T = TypeVar("T")
@@ -50,7 +54,7 @@ class CheckpointService(ScopedService):
 
         Raises NotFoundError ``checkpoint_not_found``.
         """
-        checkpoints, _ = self._queries.checkpoints(job.results_id, NEWEST, None)
+        checkpoints, _ = self._queries.checkpoints(job.results_id, CHECKPOINTS_SEARCHED, None)
         newest_by_step: dict[int, TrackedCheckpoint] = {}
         for checkpoint in checkpoints:
             # They come newest first, and a step's number always means its newest checkpoint.
@@ -88,7 +92,7 @@ class CheckpointService(ScopedService):
         )
         if problem is not None and checkpoint.problem is None:
             text = f"the checkpoint of step {step} ({checkpoint.url}) is damaged: {problem}"
-            self._jobs.note(
+            self._jobs.add_event(
                 self._jobs.job(checkpoint.job_id),
                 JobEvent(
                     checkpoint.job_id, self._clock.now(), str(EventReason.STATE_UNUSABLE), text
@@ -120,7 +124,7 @@ class CheckpointService(ScopedService):
                     f"job {checkpoint.job_id} is being deleted, with its checkpoints",
                 )
             text = "is pinned, so KeepStep will not remove it" if pinned else "is no longer pinned"
-            self._jobs.note(
+            self._jobs.add_event(
                 self._jobs.job(checkpoint.job_id),
                 JobEvent(
                     checkpoint.job_id,

@@ -96,7 +96,7 @@ class DeletionService(ScopedService):
         except Unavailable as error:
             text = f"its folder cannot be removed: {error}; KeepStep tries again every 10 minutes"
             if job.deleting_at is None:  # else the event exists already
-                self._jobs.note(
+                self._jobs.add_event(
                     job, JobEvent(job.id, self._clock.now(), str(Reason.NOT_REMOVED), text)
                 )
             raise Unavailable(f"job {job.id} is not deleted yet: {text}") from error

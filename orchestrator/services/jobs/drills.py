@@ -16,7 +16,7 @@ from orchestrator.ports import GroupBackend, WallClock
 from orchestrator.principal import ScopedService
 from orchestrator.services.jobs.references import DataReferences
 from orchestrator.services.jobs.service import JobService, require_ranks
-from orchestrator.services.jobs.start_from import NEWEST
+from orchestrator.services.jobs.start_from import CHECKPOINTS_SEARCHED
 from workers.checkpoint.damage import NEWEST_IS_PINNED
 
 
@@ -49,7 +49,7 @@ class DrillService(ScopedService):
         Raises NotFoundError, RefusedError ``job_not_running``, ``rank_out_of_range``,
         ``drill_not_possible``, ``ambiguous_name``, ``checkpoint_in_use``, ``input_in_use``.
         """
-        job = require_ranks(self._jobs.one(ref))
+        job = require_ranks(self._jobs.find_unambiguous(ref))
         if job.state is not JobState.RUNNING or job.desired is not DesiredJobState.RUN:
             raise RefusedError(
                 "job_not_running",
@@ -70,7 +70,7 @@ class DrillService(ScopedService):
         except ValueError as error:
             raise RefusedError("drill_not_possible", str(error)) from error
         source = attempt_source(job.attempt)
-        self._jobs.note(
+        self._jobs.add_event(
             job,
             JobEvent(
                 job.id,
@@ -92,7 +92,7 @@ class DrillService(ScopedService):
 
         Coordinators check the pin too, except those of 0.2.
         """
-        checkpoints, _ = self._queries.checkpoints(job.id, NEWEST, None)
+        checkpoints, _ = self._queries.checkpoints(job.id, CHECKPOINTS_SEARCHED, None)
         newest = next(
             (checkpoint for checkpoint in checkpoints if checkpoint.problem is None), None
         )

@@ -29,7 +29,7 @@ CODE_FIELDS = ("command", "env", "bundle", "inputs", "runtime")
 MAX_MEMBERS_BYTES = 16 * 1024**2
 
 
-def with_parents(spec: JobSpec, queries: JobQueries) -> JobSpec:
+def resolve_awaited_jobs(spec: JobSpec, queries: JobQueries) -> JobSpec:
     """Return the spec with the jobs in ``after`` named by their ids.
 
     Only existing jobs have ids, which rules out cycles. Raises InvalidSpecError.
@@ -55,7 +55,7 @@ def with_parents(spec: JobSpec, queries: JobQueries) -> JobSpec:
     return spec.model_copy(update={"after": tuple(after)})
 
 
-def with_members_checked(
+def admit_members(
     spec: JobSpec, admitted: Callable[[JobSpec], JobSpec], nodes: KnownNodes
 ) -> JobSpec:
     """Refuse a set whose members would be refused, or whose trials no node can run.
@@ -84,7 +84,7 @@ def with_members_checked(
     one_trial_per_size = {trial.resources.nodes: trial for trial in trials}
     for trial in one_trial_per_size.values():
         admitted(trial.model_copy(update={"after": spec.after}))
-        unfit = nodes.never_fit(trial.resources) if study.nodes else None
+        unfit = nodes.explain_never_fits(trial.resources) if study.nodes else None
         if unfit is not None:
             raise InvalidSpecError(
                 FieldError("study.nodes", f"a trial {unfit.message}; leave that size out")

@@ -95,7 +95,7 @@ class ReportService:
 
     def _read_curves(self, best: Sequence[MemberObservation], metric: str) -> dict[str, TrialCurve]:
         return {
-            member.name: self._measurements.curve(member_job, metric, CURVE_POINTS)
+            member.name: self._measurements.read_curve(member_job, metric, CURVE_POINTS)
             for member, member_job in best
             if member_job is not None
         }

@@ -38,10 +38,10 @@ class KnownNodes:
         pool = idle_pool(self.all())
         return {
             tuple(sorted(pool.node(node).labels.items()))
-            for node in pool.usable(node_requirements(resources), 1)
+            for node in pool.find_usable_nodes(node_requirements(resources), 1)
         }
 
-    def never_fit(self, resources: Resources) -> WaitExplanation | None:
+    def explain_never_fits(self, resources: Resources) -> WaitExplanation | None:
         """Return why the nodes could never run a job, even if they were idle.
 
         Return None if they could, or if the server has not seen any yet. Raises Unavailable.

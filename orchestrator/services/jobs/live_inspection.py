@@ -99,7 +99,7 @@ class LiveJobService:
             text = f"{who} ran a command beside rank {rank}: {masked_command[:MAX_EVENT_CHARS]}"
         if len(masked_command) > MAX_EVENT_CHARS:
             text += f" ({len(masked_command) - MAX_EVENT_CHARS} more characters)"
-        self._service.note(
+        self._service.add_event(
             job,
             JobEvent(
                 job.id,
@@ -148,7 +148,7 @@ class LiveJobService:
             return None if answer_type is None else validate_response(answer_type, answer)
 
     def _require_running_job(self, ref: str) -> Job:
-        job = require_ranks(self._service.one(ref))
+        job = require_ranks(self._service.find_unambiguous(ref))
         if job.state not in _STATES_WITH_RANKS:
             raise RefusedError(
                 "job_not_running",

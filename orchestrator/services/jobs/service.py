@@ -197,7 +197,7 @@ class JobService(ScopedService):
         ``ambiguous_name``.
         """
         for _ in range(_TRIES):
-            job = self.one(ref)
+            job = self.find_unambiguous(ref)
             require_verb_allowed(JobVerb.SUSPEND, job)  # the same states allow both
             limit = None
             limit_text = "none"
@@ -247,7 +247,7 @@ class JobService(ScopedService):
         A job that pauses then tries at once. Raises like ``suspend``, InvalidSpecError,
         ForbiddenError, RefusedError ``secrets_locked``.
         """
-        target = self.one(ref)
+        target = self.find_unambiguous(ref)
         _, new_secrets = with_live_changes(target.spec, changes)
         if new_secrets and self.principal.user != target.user and not self.principal.is_admin:
             raise ForbiddenError(
@@ -277,7 +277,7 @@ class JobService(ScopedService):
                 "set all of them",
             ) from error
         for warning in masking_warnings(new_secrets):
-            self.note(
+            self.add_event(
                 self.job(target.id),
                 JobEvent(target.id, self._clock.now(), str(EventReason.SECRET_NOT_MASKED), warning),
             )
@@ -316,7 +316,7 @@ class JobService(ScopedService):
         change. ``secrets``: new values for some of the job's secrets.
         """
         for _ in range(_TRIES):
-            job = self.one(ref)
+            job = self.find_unambiguous(ref)
             require_verb_allowed(verb, job)
             changed, text = intent(job)
             if changed == job:
@@ -348,7 +348,7 @@ class JobService(ScopedService):
             raise NotFoundError("incident_not_found", text)
         return found
 
-    def note(self, job: Job, event: JobEvent) -> None:
+    def add_event(self, job: Job, event: JobEvent) -> None:
         """Add an event to a job, even if the job changes at the same time."""
         for _ in range(_TRIES):
             try:
@@ -360,12 +360,12 @@ class JobService(ScopedService):
                 log_events(event)
                 return
 
-    def one(self, ref: str) -> Job:
+    def find_unambiguous(self, ref: str) -> Job:
         """Return the job that an operation refers to.
 
         Raises RefusedError ``ambiguous_name`` if several active jobs share the name.
         """
-        active = [] if JOB_ID.fullmatch(ref) else self._queries.active(ref)
+        active = [] if JOB_ID.fullmatch(ref) else self._queries.list_active_ids(ref)
         if len(active) > 1:
             raise RefusedError(
                 "ambiguous_name",

@@ -23,7 +23,7 @@ from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
 from workers.contract.messages import Origin
 from workers.storage.folders import local_path
 
-NEWEST = 200  # how many checkpoints to search for an intact one
+CHECKPOINTS_SEARCHED = 200  # how many checkpoints to search for an intact one
 
 
 class OriginResolver:
@@ -91,7 +91,7 @@ class OriginResolver:
             return f", because NaN has ruined the newest state, of step {intact[0].step}"
         return ""
 
-    def named(self, wanted: StartFrom, project: str) -> Origin:
+    def resolve_start_from(self, wanted: StartFrom, project: str) -> Origin:
         """Return the checkpoint that ``start_from`` of a job in ``project`` refers to.
 
         Raises InvalidSpecError.
@@ -141,7 +141,7 @@ class OriginResolver:
         raise _start_from_error("job", explain_missing_pin(source.id, source.state, usable[0].step))
 
     def _list_newest(self, job: Job) -> list[TrackedCheckpoint]:
-        checkpoints, _ = self._queries.checkpoints(job.id, limit=NEWEST, after=None)
+        checkpoints, _ = self._queries.checkpoints(job.id, limit=CHECKPOINTS_SEARCHED, after=None)
         return checkpoints
 
 

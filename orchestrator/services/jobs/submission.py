@@ -203,11 +203,11 @@ class SubmissionService(ScopedService):
             # Each user has their own keys. Keys have no spaces, so no one can forge this prefix.
             key = f"{self.principal.user} {key}"
         for spec in with_compared_specs(job.spec):
-            self._ownership.used_by(spec, job.project)
+            self._ownership.add_project_as_owner(spec, job.project)
         if job.parent is not None:
             # Choose the Unix user now. The parent shows who wrote the code, and may soon be gone.
             self._choose_user(job)
-        unfit = self._known_nodes.never_fit(job.spec.resources)
+        unfit = self._known_nodes.explain_never_fits(job.spec.resources)
         saved, created = self._insert_or_find(
             job, event, key, request_hash, sealed_secrets, path_references
         )
@@ -246,7 +246,7 @@ class SubmissionService(ScopedService):
             )
             # The user may have left the project since the key's first use.
             self.principal.require(saved.project)
-            if created or self._secrets.same(saved.id, sealed_secrets):
+            if created or self._secrets.has_same_secrets(saved.id, sealed_secrets):
                 return saved, created
         except Locked as error:
             text = (
@@ -272,9 +272,13 @@ class SubmissionService(ScopedService):
     ) -> Job:
         """Add events for a missing script and for secrets too short to mask. Return the job."""
         for warning in script_warnings:
-            self._jobs.note(job, JobEvent(job.id, at, str(EventReason.SCRIPT_NOT_FOUND), warning))
+            self._jobs.add_event(
+                job, JobEvent(job.id, at, str(EventReason.SCRIPT_NOT_FOUND), warning)
+            )
         for warning in masking_warnings(secret_values):
-            self._jobs.note(job, JobEvent(job.id, at, str(EventReason.SECRET_NOT_MASKED), warning))
+            self._jobs.add_event(
+                job, JobEvent(job.id, at, str(EventReason.SECRET_NOT_MASKED), warning)
+            )
             job = self._jobs.job(job.id)
         return job
 

@@ -21,7 +21,7 @@ from orchestrator.principal import ScopedService
 from orchestrator.services.accounts.ownership import OwnershipService
 from orchestrator.services.jobs.admission import admit_job
 from orchestrator.services.jobs.checkpoint_inventory import InventoryUpdater
-from orchestrator.services.jobs.experiment_admission import with_members_checked, with_parents
+from orchestrator.services.jobs.experiment_admission import admit_members, resolve_awaited_jobs
 from orchestrator.services.jobs.experiments import describe_max_cost
 from orchestrator.services.jobs.inputs import InputChecks
 from orchestrator.services.jobs.known_nodes import KnownNodes
@@ -97,13 +97,13 @@ class SpecValidator(ScopedService):
             self._server_folders,
         )
         if new_storage and spec.checkpoint.storage is not None:
-            problem = self._stored.unusable(spec.checkpoint.storage)
+            problem = self._stored.explain_unusable(spec.checkpoint.storage)
             if problem:
                 raise RefusedError("storage_unusable", problem, "checkpoint.storage")
         spec = self._inputs.resolve_inputs(
-            with_parents(spec, self._queries), self._queries, self._ownership
+            resolve_awaited_jobs(spec, self._queries), self._queries, self._ownership
         )
-        spec = with_members_checked(spec, partial(self.admit, new_storage=False), self._known_nodes)
+        spec = admit_members(spec, partial(self.admit, new_storage=False), self._known_nodes)
         if new_storage:
             self._references.refuse_nested_storage(spec)
         return spec
@@ -169,7 +169,7 @@ class SpecValidator(ScopedService):
         admitted = admit_job(spec, projects, self._queries, self._server_folders)
         project = projects[admitted.project or DEFAULT_PROJECT]
         if start_from.path is None:
-            return self._origins.named(start_from, project.name)
+            return self._origins.resolve_start_from(start_from, project.name)
         if start_from.in_working_dir:
             if planning and not (spec.bundle and self._has_bundle(spec.bundle)):
                 return None

@@ -64,7 +64,7 @@ class NotificationDispatcher:
         if fence is None:
             return []
         if fence != self._setting_saved_fence:
-            self._outbox.save_setting(self._build_setting_receiver(), fence)
+            self._outbox.save_setting_target(self._build_setting_receiver(), fence)
             self._setting_saved_fence = fence
         self._outbox.distribute(fence)
         self._running_sends = {

@@ -15,7 +15,7 @@ import pytest
 
 from keepstep.client import BadInput, Client
 from keepstep.client.submission import job_file as reader
-from keepstep.client.transport import CERTIFICATES, PROXIES
+from keepstep.client.transport import CERTIFICATE_VARIABLES, PROXY_VARIABLES
 from tests.api.awkward_texts import ARGV
 from tests.api.cli.calls import job_file, keepstep
 from tests.api.conftest import TOKEN, Running
@@ -118,7 +118,7 @@ def test_a_command_in_one_piece_gets_a_hint(server: Running, tmp_path: Path) -> 
     ],
 )
 def test_a_bad_setting_of_the_environment_is_one_line(name: str, value: str, says: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    for known in (*PROXIES, *CERTIFICATES):
+    for known in (*PROXY_VARIABLES, *CERTIFICATE_VARIABLES):
         monkeypatch.delenv(known, raising=False)
         monkeypatch.delenv(known.lower(), raising=False)
     done = keepstep("ls", **{"KEEPSTEP_SERVER": "http://keepstep.invalid", "KEEPSTEP_TOKEN": "x", name: value})

@@ -161,13 +161,13 @@ def test_the_server_connects_only_to_its_caller(site: Site) -> None:
     with socket.create_server(("127.0.0.9", 0)) as other:
         for address, text in (("127.0.0.9", "without NAT"), ("127.0.0.1", "the server cannot connect to port")):
             request = messages.JoinRequest(name="new", address=address, ports=[other.getsockname()[1]], failed_checks=[])
-            verdict = server.ask(messages.JOIN, request, messages.JoinVerdict)
+            verdict = server.post(messages.JOIN, request, messages.JoinVerdict)
             assert (verdict.ray_token, text in verdict.problems[0]) == (None, True)
         other.setblocking(False)
         with pytest.raises(BlockingIOError):
             other.accept()
     with pytest.raises(ApiError, match="nonce"):
-        server.ask(messages.STORAGE, messages.StorageChallenge.model_construct(nonce="../token"), messages.StorageResponse)
+        server.post(messages.STORAGE, messages.StorageChallenge.model_construct(nonce="../token"), messages.StorageResponse)
 
 
 def test_a_stolen_token_admits_nobody_who_can_only_read_the_storage(site: Site, tmp_path: Path) -> None:
@@ -176,7 +176,7 @@ def test_a_stolen_token_admits_nobody_who_can_only_read_the_storage(site: Site, 
         for guess in ("", of_honest_machine, of_honest_machine.removeprefix(".check-")):
             ports = [listener.getsockname()[1]]
             request = messages.JoinRequest(name="thief", address="127.0.0.1", ports=ports, failed_checks=[], pledge=guess)
-            assert PinnedServer(site.url, site.token).ask(messages.JOIN, request, messages.JoinVerdict).ray_token is None
+            assert PinnedServer(site.url, site.token).post(messages.JOIN, request, messages.JoinVerdict).ray_token is None
     assert set(site.audit("NodeJoin")) == {("thief", 409, "failed checks: storage")}
 
 

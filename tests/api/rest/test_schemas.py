@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from api.rest.serializers.jobs import serialize_rank
-from api.rest.serializers.nodes import HISTORY
+from api.rest.serializers.nodes import MAX_HISTORY_EVENTS
 from keepstep.protocol.report import ErrorReport
 from orchestrator.adapters.storage.log_search import MAX_CHARACTERS
 from orchestrator.core.spec.errors import MAX_PROBLEMS
@@ -22,8 +22,8 @@ def test_openapi_has_the_docstrings_of_fields_and_their_figures_are_true(server:
     schemas = server.http.get("/openapi.json").json()["components"]["schemas"]
     for name, field, words in (
         ("LedgerOut", "buckets", ", ".join(Bucket)),
-        ("NodeOut", "history", f"newest {HISTORY} events"),
-        ("ClusterOut", "history", f"newest {HISTORY} alarms"),
+        ("NodeOut", "history", f"newest {MAX_HISTORY_EVENTS} events"),
+        ("ClusterOut", "history", f"newest {MAX_HISTORY_EVENTS} alarms"),
         ("LogLineOut", "text", f"{MAX_CHARACTERS} characters"),
         ("Problem", "errors", f"at most {MAX_PROBLEMS}."),
         ("IncidentCostOut", "class", "restart budget"),

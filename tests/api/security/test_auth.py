@@ -13,7 +13,7 @@ import pytest
 from sqlalchemy import event
 
 from api.security import credentials
-from api.security.auth import OPEN
+from api.security.auth import OPEN_PATHS
 from orchestrator.adapters.db import write_probe
 from tests.api.conftest import TOKEN, Running
 
@@ -51,7 +51,7 @@ def test_no_route_answers_without_the_token(server: Running, monkeypatch: pytest
     compared: list[tuple[int, int]] = []
     monkeypatch.setattr(credentials.hmac, "compare_digest", lambda one, other: compared.append((len(one), len(other))) or one == other)
     for method, path in _calls(server):
-        if path in OPEN:
+        if path in OPEN_PATHS:
             continue
         for wrong in WRONG:
             answer = _answer_before_the_body(server, method, path, wrong)

@@ -25,7 +25,7 @@ def routes(server: Running, of_pages: bool) -> Iterator[tuple[str, str]]:
         )
     else:
         paths = server.http.get("/openapi.json").json()["paths"]
-        yield from ((method.upper(), path) for path, calls in paths.items() for method in calls if path not in auth.OPEN)
+        yield from ((method.upper(), path) for path, calls in paths.items() for method in calls if path not in auth.OPEN_PATHS)
 
 
 def lowest_role(method: str, template: str) -> str:

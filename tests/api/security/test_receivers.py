@@ -51,7 +51,7 @@ class Post:
         control = self.server.control
         failing = JobDecision(control.store.job(self.server.submit(**spec)["id"]), None, self.clock.now())
         failing.set_job_state(JobState.FAILED, "UserError", "private output")
-        return control.store.save_step(failing.step(), control.leadership.require()).id
+        return control.store.save_step(failing.build_update(), control.leadership.require()).id
 
     def deliver(self, after_s: float = 0.0) -> dict[str, Any]:
         """Return the targets afterwards, by name."""

@@ -59,11 +59,11 @@ def test_a_server_can_start_right_after_the_one_before(settings: ServerSettings)
 
 def test_a_client_is_answered_though_many_have_come_right_behind_it(settings: ServerSettings, monkeypatch: pytest.MonkeyPatch) -> None:
     """All of them wait when the server looks, as after a moment in which it was busy."""
-    monkeypatch.setattr(connections, "connection_limit", lambda: 4 * connections.AT_ONCE)
+    monkeypatch.setattr(connections, "connection_limit", lambda: 4 * connections.ACCEPTS_PER_PASS)
     with ExitStack() as stack:
         listener = stack.enter_context(_reserve_port(settings))
         listener.listen(1000)
-        first, *_ = [stack.enter_context(socket.create_connection(listener.getsockname())) for _ in range(8 * connections.AT_ONCE)]
+        first, *_ = [stack.enter_context(socket.create_connection(listener.getsockname())) for _ in range(8 * connections.ACCEPTS_PER_PASS)]
         first.sendall(b"GET / HTTP/1.0\r\n\r\n")
         asyncio.run(answer_once(listener))
         assert first.recv(12) == b"HTTP/1.1 404"

@@ -31,13 +31,13 @@ TREES: dict[str, tuple[list[ProcessTreeEntry], set[int], list[int]]] = {
     "a pipe": (
         [
             ProcessTreeEntry(1, 0, BASH),
-            ProcessTreeEntry(2, 1, PYTHON, writes=frozenset({"pipe:[7]"})),
-            ProcessTreeEntry(3, 1, TEE, reads="pipe:[7]"),
+            ProcessTreeEntry(2, 1, PYTHON, output_pipes=frozenset({"pipe:[7]"})),
+            ProcessTreeEntry(3, 1, TEE, input_pipe="pipe:[7]"),
         ],
         {1},
         [2],
     ),
-    "the end of a pipe without a writer": ([ProcessTreeEntry(1, 0, BASH), ProcessTreeEntry(3, 1, TEE, reads="pipe:[7]")], {1}, [3]),
+    "the end of a pipe without a writer": ([ProcessTreeEntry(1, 0, BASH), ProcessTreeEntry(3, 1, TEE, input_pipe="pipe:[7]")], {1}, [3]),
 }
 
 

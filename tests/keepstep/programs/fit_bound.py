@@ -45,7 +45,7 @@ for bound in ("compute", "checkpoint", "data"):
     window = StepTimeWindow(start=status_page.read().times)
     validation = dataset(1, "compute", 1) if bound == "compute" else None
     model.fit(dataset(22, "data"), validation_data=validation, callbacks=[KeepStep(run)], verbose=0)
-    print(f"bound={bound}", json.dumps(vars(window.moved(status_page.read().times).recent)))
+    print(f"bound={bound}", json.dumps(vars(window.moved_to(status_page.read().times).recent)))
 tf.random.set_seed(0)
 tf.config.experimental.enable_op_determinism()  # forbids the timestamps that the graph has by now
 model.fit(dataset(2, "data"), verbose=0)

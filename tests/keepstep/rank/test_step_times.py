@@ -47,9 +47,9 @@ def test_readers_see_only_valid_times_of_finished_steps(tmp_path: Path) -> None:
 
 def test_the_window_forgets_a_healthy_month() -> None:
     month = 30 * 86400
-    window = StepTimeWindow().moved(StepTimes(month, month, 0.0))
+    window = StepTimeWindow().moved_to(StepTimes(month, month, 0.0))
     for second in range(1, 1000):
-        window = window.moved(StepTimes(month + second, month + second, second / 2))
+        window = window.moved_to(StepTimes(month + second, month + second, second / 2))
         assert window.recent is not None
         if second >= WINDOW_S:
             assert WINDOW_S <= window.recent.seconds <= 2 * WINDOW_S
@@ -59,12 +59,12 @@ def test_the_window_forgets_a_healthy_month() -> None:
 def test_the_window_keeps_enough_slow_steps() -> None:
     window = StepTimeWindow()
     for step in range(20, 100):
-        window = window.moved(StepTimes(step, step * 600))
+        window = window.moved_to(StepTimes(step, step * 600))
         assert window.recent is not None
         assert 20 <= window.recent.steps <= 40
 
 
 def test_times_from_before_a_restart_last_until_there_are_enough_new_ones() -> None:
     before, after = StepTimes(50, 5), StepTimes(20, 9)
-    window = StepTimeWindow(before).moved(None).moved(StepTimes(19, 8))
-    assert (window.recent, window.moved(after).recent) == (before, after)
+    window = StepTimeWindow(before).moved_to(None).moved_to(StepTimes(19, 8))
+    assert (window.recent, window.moved_to(after).recent) == (before, after)

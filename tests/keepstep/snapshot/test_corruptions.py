@@ -212,9 +212,9 @@ class Driver:
         for turn in range(60):
             decision = decide_group(self.group, look(*self.statuses(), **self.seen), NOW + turn * 0.01)
             self.group = decision.group
-            if self.group.fetching and await fetch(self.nodes, self.group):
+            if self.group.is_fetching and await fetch(self.nodes, self.group):
                 self.group = replace(
-                    self.group.go(CoordinatorState.LOCATING, NOW), unfetched=(*self.group.unfetched, self.group.restore.step)
+                    self.group.enter_stage(CoordinatorState.LOCATING, NOW), unfetched=(*self.group.unfetched, self.group.restore.step)
                 )
                 continue
             if self.group.result.outcome is not None or any(isinstance(a, LaunchGeneration) for a in decision.actions):

@@ -57,5 +57,5 @@ def test_strays_are_swept_and_the_next_look_is_known() -> None:
     running: Job = job(JobState.RUNNING, A, attempt=1)
     world = ClusterView((running,), {A: attempt(AttemptState.ACTIVE)}, {(A, 1): SILENT}, (), orphaned_groups=frozenset({(B, 1)}))
     decided = plan_jobs(world, NOW, ROOTS)
-    assert decided.sweep == (RemoveGroup(B, 1),)
+    assert decided.stray_removals == (RemoveGroup(B, 1),)
     assert decided.look_again_at == NOW + 10

@@ -148,4 +148,4 @@ def test_snapshots_stay_if_down_finds_no_storage(place: Place) -> None:
     assert down(place) == [job.id]
     stopped = place.service.job(job.id)
     assert "could not be saved" in stopped.message
-    assert stopped.turn.kept
+    assert stopped.turn.kept_site

@@ -70,7 +70,7 @@ class Scene:
                 self.moment.way(self, group)
             return
         self.left |= self.moment.way is None or group.group.stage is not CoordinatorState.TRAINING
-        is_there = group.group.stage is self.moment.stage and group.group.fetching >= self.moment.fetching
+        is_there = group.group.stage is self.moment.stage and group.group.is_fetching >= self.moment.fetching
         if self.left and not self.reached and is_there and acted is self.fault.acted:
             self.reached = True
             self.fault.happens(self, group)

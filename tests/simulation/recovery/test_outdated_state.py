@@ -24,7 +24,7 @@ def test_the_job_keeps_its_progress(run: Run, monkeypatch: pytest.MonkeyPatch, k
 
     def keep_rollback(*_: object) -> None:
         if group.group.is_rolling_back and spare.kept.state is None:
-            spare.kept = spare.kept.after(group.shell.saved(run.clock.at))
+            spare.kept = spare.kept.after(group.shell.build_saved_state(run.clock.at))
 
     group.watch = keep_rollback
     group.gets_nan()

@@ -62,7 +62,7 @@ def test_a_cancel_during_a_change_of_nodes_waits_only_for_a_short_outage(run: Ru
     begun, step = run.clock.now(), group.ranks[0].step
     run.cluster.storage.away_until = begun + outage_s
     run.cluster.down.add(group.agents[1].node_id)
-    until(run, lambda: group.group.membership.is_untried and group.group.storage_wait)
+    until(run, lambda: group.group.membership.has_just_changed and group.group.storage_wait)
     run.service.cancel(job_id, None)
     until(run, lambda: run.job(job_id).state is JobState.CANCELLED)
     job = run.job(job_id)

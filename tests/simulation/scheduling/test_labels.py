@@ -68,7 +68,7 @@ def test_a_spare_is_not_recalled_for_a_job_that_cannot_use_it(run: Run) -> None:
 
 
 def test_the_checker_finds_a_spare_of_another_type(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(NodeSelector, "beside", lambda self, held: self)
+    monkeypatch.setattr(NodeSelector, "agreeing_with", lambda self, held: self)
     label(run, "H100", "A100", "T4", "L4")
     with pytest.raises(Violation, match="one GPU type at a time"):
         training(run, nodes=1, spare_nodes=1, **ONE_TYPE)

@@ -33,9 +33,9 @@ def test_everything_comes_back_as_it_was(tmp_path: Path) -> None:
     keeper.update((3, 19))
     keeper.update((3, 18))
     keeper.adopt(full.spec.nodes)
-    assert keeper.behind
+    assert keeper.is_file_outdated
     keeper.write()
-    assert (keeper.behind, StateKeeper(tmp_path).kept) == (False, CoordinatorBackup(kept, (3, 19), full.spec.nodes))
+    assert (keeper.is_file_outdated, StateKeeper(tmp_path).kept) == (False, CoordinatorBackup(kept, (3, 19), full.spec.nodes))
 
 
 def test_a_missing_or_partial_state_counts_as_none(tmp_path: Path) -> None:

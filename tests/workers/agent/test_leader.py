@@ -32,7 +32,7 @@ def test_only_a_node_of_another_machine_can_be_cut_off(monkeypatch: pytest.Monke
         later = leading.seconds_since_boot() + leading.CUT_OFF_S + 1
         monkeypatch.setattr(leading, "seconds_since_boot", lambda: later)
         try:
-            await asyncio.wait_for(leader.lost(), 0.5 if is_alone else 20)
+            await asyncio.wait_for(leader.wait_until_lost(), 0.5 if is_alone else 20)
         except TimeoutError:
             return False
         return True
@@ -47,8 +47,8 @@ def test_an_agent_ends_with_a_raylet_that_is_not_its_parent(monkeypatch: pytest.
         monkeypatch.setenv(RAYLET_PID, str(raylet.pid))
         leader = LeaderTracker("n0")
         with pytest.raises(TimeoutError):
-            asyncio.run(asyncio.wait_for(leader.lost(), 0.02))
+            asyncio.run(asyncio.wait_for(leader.wait_until_lost(), 0.02))
         raylet.kill()
         if is_reaped:
             raylet.wait()
-        asyncio.run(asyncio.wait_for(leader.lost(), leading.CUT_OFF_S))
+        asyncio.run(asyncio.wait_for(leader.wait_until_lost(), leading.CUT_OFF_S))

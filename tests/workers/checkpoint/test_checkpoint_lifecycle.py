@@ -57,7 +57,7 @@ def test_a_checkpoint_is_committed_tried_and_checked(tmp_path: Path) -> None:
             assert group.group.stored.checks
             assert {c.problem for c in group.group.stored.checks} == {None}
             assert 2 <= len(list_checkpoints(str(tmp_path))) <= 4
-            assert not group.group.stored.damaged
+            assert not group.group.stored.damaged_urls
             await group.until(lambda: sum_save_progress(group.seen().agents) is None)
             assert read_owner(str(tmp_path)) == FolderOwner(group.spec.job_id, 1, 0)
 
@@ -165,7 +165,7 @@ async def let_go(group: Led, *pipes: int) -> None:
         for pipe in pipes:
             with contextlib.suppress(BlockingIOError):
                 os.read(pipe, 1 << 20)
-        return all(write.done for write in group.agents[0].snapshots.shares.stuck)
+        return all(write.done for write in group.agents[0].snapshots.shares.hanging_writes)
 
     await group.until(read)
     for pipe in pipes:
@@ -182,7 +182,7 @@ def test_storage_that_hangs_holds_up_neither_the_next_nor_the_end(tmp_path: Path
             (message,) = group.heard("CheckpointFailed", "accepted no data")
             assert message.startswith(f"step 20: {tmp_path} accepted no data for ")
             assert "(0 of 40" in message
-            assert len(group.agents[0].snapshots.shares.stuck) == 1
+            assert len(group.agents[0].snapshots.shares.hanging_writes) == 1
             await group.until(lambda: len(group.group.stored.checkpoints) >= 2)
             assert 20 not in [c.step for c in group.group.stored.checkpoints]
             await let_go(group, pipe)
@@ -279,15 +279,15 @@ def test_the_drill_damages_for_real_and_is_found(tmp_path: Path) -> None:
             with pytest.raises(ValueError, match="no intact checkpoint to damage"):
                 await group.tasks.corrupt_newest(())
             await group.until(lambda: len(group.group.stored.checkpoints) >= 3 and not group.tasks.running)
-            assert "was changed" in await group.tasks.corrupt_newest(group.group.stored.damaged)
-            await group.until(lambda: group.group.stored.damaged)
+            assert "was changed" in await group.tasks.corrupt_newest(group.group.stored.damaged_urls)
+            await group.until(lambda: group.group.stored.damaged_urls)
             (found,) = group.heard("StateUnusable")
             assert "does not match its checksum" in found
             assert "is damaged, caused by a drill: " in found
             for _ in range(2):
-                await group.tasks.corrupt_newest(group.group.stored.damaged)
-            await group.until(lambda: len(group.group.stored.damaged) == 3)
-            assert None not in [verify_checkpoint(url) for url in group.group.stored.damaged]
+                await group.tasks.corrupt_newest(group.group.stored.damaged_urls)
+            await group.until(lambda: len(group.group.stored.damaged_urls) == 3)
+            assert None not in [verify_checkpoint(url) for url in group.group.stored.damaged_urls]
 
     asyncio.run(run())
 
@@ -385,7 +385,7 @@ def test_a_share_that_another_coordinator_asked_for_is_waited_for_and_written_on
             for write in (first, second):
                 with pytest.raises(StateError, match="the write was abandoned"):
                     await write
-            assert len(shares.stuck) == 1
+            assert len(shares.hanging_writes) == 1
             await let_go(group, pipe)
 
     asyncio.run(run())

@@ -47,7 +47,7 @@ def test_a_stale_listing_is_dropped(monkeypatch: pytest.MonkeyPatch, meanwhile: 
     monkeypatch.setattr(listings, "read_catalog", read)
     listing = CatalogReader(spec(), lambda: now[0])
     asyncio.run(listing.read(NOW))
-    assert listing.found == (FOUND if kept and not refused else None)
+    assert listing.entries == (FOUND if kept and not refused else None)
     assert listing.past_generation == (7 if kept and not refused else -1)
     assert (listing.refused is not None) is (kept and refused)
 
@@ -58,18 +58,18 @@ def test_an_heir_learns_of_a_rollback_that_abandoned_no_checkpoint(tmp_path: Pat
         mark_abandoned(str(tmp_path), Rollback("replicas_differ", 1, generation, 20, 40))
     listing = CatalogReader(spec(storage_url=str(tmp_path), attempt=2, inherits=(1, 10)), lambda: ASKED)
     asyncio.run(listing.read(NOW))
-    assert (listing.found, listing.after_rollbacks) == ((), (1, 11))
+    assert (listing.entries, listing.after_rollbacks) == ((), (1, 11))
 
 
 def test_the_listing_is_forgotten_once_ranks_run(tmp_path: Path) -> None:
     now = [ASKED]
     listing = CatalogReader(spec(storage_url=str(tmp_path)), lambda: now[0])
     asyncio.run(listing.read(NOW))
-    assert listing.found == ()
+    assert listing.entries == ()
     for stage, found in ((CoordinatorState.STAGING, ()), (CoordinatorState.LOCATING, ()), (CoordinatorState.LAUNCHING, None)):
         now[0] = replace(ASKED, stage=stage)
-        listing.keep_up()
-        assert listing.found == found
+        listing.follow_decision()
+        assert listing.entries == found
 
 
 def test_unresponsive_storage_is_reported_and_asked_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -132,7 +132,7 @@ def test_the_next_attempt_learns_of_a_final_outcome(tmp_path: Path, outcome: Out
     over = group(CoordinatorState.ENDED, given=first).with_result(
         outcome=outcome, reason=Reason.INCOMPLETE, message="so it was", ended_at=NOW
     )
-    asyncio.run(CatalogReader(first, lambda: over).leave_outcome())
+    asyncio.run(CatalogReader(first, lambda: over).store_outcome())
     listing = CatalogReader(second, lambda: ASKED)
     asyncio.run(listing.read(ASKED.since))
     left = RunEnded(
@@ -149,6 +149,6 @@ def test_an_attempt_that_was_replaced_does_not_say_how_the_run_ended(tmp_path: P
     listing = CatalogReader(second, lambda: ASKED)
     asyncio.run(listing.read(ASKED.since))
     over = group(CoordinatorState.ENDED, given=first).with_result(outcome=Outcome.FAILED, reason=Reason.INCOMPLETE, ended_at=NOW)
-    asyncio.run(CatalogReader(first, lambda: over).leave_outcome())
+    asyncio.run(CatalogReader(first, lambda: over).store_outcome())
     asyncio.run(listing.read(ASKED.since))
-    assert (listing.run_ended, listing.found) == (None, ())
+    assert (listing.run_ended, listing.entries) == (None, ())

@@ -50,7 +50,7 @@ class Site:
         self.orders: list[AgentOrder[Any]] = []
         self.answers: dict[type, Callable[[], Any]] = {WriteShare: lambda: [SHARE]}
         self.tasks = CheckpointTasks(spec(nodes=1, storage_url=str(storage)), self.call, list, lambda: None, time.time, lambda: None)
-        self.tasks.committer.leading = GENERATION
+        self.tasks.committer.committing_generation = GENERATION
 
     async def call(self, order: AgentOrder[Any], without: Collection[int] = ()) -> dict[int, Any]:
         self.orders.append(order)
@@ -76,7 +76,7 @@ def test_a_generation_that_has_failed_commits_nothing(tmp_path: Path, monkeypatc
         site = Site(tmp_path)
 
         async def slowly() -> Any:
-            site.tasks.committer.leading = leading
+            site.tasks.committer.committing_generation = leading
             await asyncio.sleep(20)
 
         site.answers[WriteShare] = slowly
@@ -151,7 +151,7 @@ def test_a_commit_that_comes_back_late(tmp_path: Path, monkeypatch: pytest.Monke
         assert "accepted no data" in failed.problem
         assert site.tasks.storage_hangs
         released.set()
-        await site.tasks.committer.calls.settled()
+        await site.tasks.committer.storage_calls.wait_for_hanging_calls()
         await asyncio.sleep(0.2)
         late = site.tasks.results()
         assert [type(result) for result in late] == ([] if before_the_manifest else [CheckpointSaved])

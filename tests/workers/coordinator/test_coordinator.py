@@ -93,12 +93,12 @@ def test_a_coordinator_that_was_paused_blames_no_agent(tmp_path: Path, monkeypat
             await trains(group)
             coordinator, (agent,), elapsed = group.coordinator, group.actors.values(), clock.seconds_since_boot
             agent.answers.clear()
-            await group.until(lambda: coordinator.agents.seen[0].missing_since)
+            await group.until(lambda: coordinator.agents.observations[0].missing_since)
             monkeypatch.setattr(clock, "seconds_since_boot", lambda: elapsed() + 100)
             coordinator._pace.wake()
             await group.until(lambda: not coordinator._pace.woken.is_set())  # it has decided
             agent.answers.set()
-            await group.until(lambda: coordinator.agents.seen[0].missing_since is None)
+            await group.until(lambda: coordinator.agents.observations[0].missing_since is None)
             assert coordinator.group.history.incidents == ()
             assert (coordinator.group.stage, coordinator.group.generation.number) == (CoordinatorState.TRAINING, 0)
             assert coordinator.group.history.incidents == ()

@@ -43,12 +43,12 @@ def bench(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 def test_steps_send_nothing_and_orders_stay_small(bench: ModuleType) -> None:
     async def work(job: Any) -> None:
         await job.train(2.1)  # the server has got the ranks by then
-        step, version = job.coordinator.group.progress.best_step, job.coordinator.shell.version
+        step, version = job.coordinator.group.progress.best_step, job.coordinator.core.version
         job.count()
         await job.until(lambda: job.calls["poll"] >= 512 and job.coordinator.group.progress.best_step > step + 1)
         assert job.calls.keys() == {"poll"}
         assert job.calls["poll"] <= 256 * (job.cost().seconds + 2)
-        assert job.coordinator.shell.version - version < job.calls["poll"] / 10, "decisions"
+        assert job.coordinator.core.version - version < job.calls["poll"] / 10, "decisions"
         assert job.sent["report"] < 20_000
         await job.restart()
         assert job.calls["StopRanks"] == 512
@@ -69,7 +69,7 @@ def test_a_successor_needs_one_keeper(bench: ModuleType, forgetful: int, outcome
         await job.train(0.5)
         before = job.coordinator.group
         job.kill()
-        for index in list(job.coordinator.shell.keepers)[:forgetful]:
+        for index in list(job.coordinator.core.keepers)[:forgetful]:
             job.agents[index].kept = CoordinatorBackup()
         job.lead()
         await job.until(lambda: job.coordinator.group.ranks)
@@ -109,7 +109,7 @@ def test_the_server_gets_many_ranks_seldom_but_at_once_in_a_new_phase() -> None:
     reports = [leader.report(seen, NOW + later, stored=True) for later in (0, 1, 2)]
     assert [len(report.ranks) for report in reports] == [512, 0, 512]
     assert reports[2].version > reports[1].version
-    leader.group = leader.group.go(CoordinatorState.STOPPING, NOW)
+    leader.group = leader.group.enter_stage(CoordinatorState.STOPPING, NOW)
     assert leader.report(seen, NOW + 2, stored=True).ranks
 
 

@@ -115,7 +115,7 @@ def test_after_a_power_cut_a_job_waits_for_its_mount(tmp_path: Path, monkeypatch
             assert os.listdir(tmp_path / "bare") == []
             (tmp_path / "bare/job/logs").mkdir(parents=True)
             with pytest.raises(Unavailable, match="not mounted"):
-                StoredCheckpoints().listed(first.storage_url, expected=True)
+                StoredCheckpoints().list_records(first.storage_url, expected=True)
             mount(tmp_path, "real")
             (tmp_path / "10").touch()
             await reaches(group, 20)
@@ -153,5 +153,5 @@ def test_an_object_store_gets_the_last_files_later(
     report = asyncio.run(run())
     assert (report.outcome, report.incidents) == (Outcome.SUCCEEDED, ())
     files = JobFileReader(given.job_id, s3_url, outputs)
-    assert [b"".join(files.read(file, 0, file.bytes)) for file in files.below("outputs" if outputs else "work")] == [b"42"]
+    assert [b"".join(files.read(file, 0, file.bytes)) for file in files.list_files_below("outputs" if outputs else "work")] == [b"42"]
     assert logs.read_log(logs.LogStore(s3_url).ranks(1, 0)[0], None, 100).data == b"done\n"

@@ -289,9 +289,9 @@ def test_output_and_cpu_time_are_signs_of_life_of_a_script_without_steps(tmp_pat
     async def run() -> None:
         async with ranked(tmp_path, QUIET, silence_s=60.0) as one:
             # Two seconds of CPU time take two seconds at least, so without them it would have been quiet for longer.
-            await one.until(lambda: cpu_seconds(one.ranks.pids()[0]) > 2.0 and one.ranks.quiet()[0] < 2.0)
+            await one.until(lambda: cpu_seconds(one.ranks.pids()[0]) > 2.0 and one.ranks.seconds_since_activity()[0] < 2.0)
             (one.work / "go").touch()
-            await one.until(lambda: one.ranks.quiet()[0] > 2.5)
+            await one.until(lambda: one.ranks.seconds_since_activity()[0] > 2.5)
 
     asyncio.run(run())
 
@@ -300,7 +300,7 @@ def test_output_and_cpu_time_are_signs_of_life_of_a_script_without_steps(tmp_pat
 def test_signs_of_life_are_not_watched_without_the_option(tmp_path: Path) -> None:
     async def run() -> dict[int, float]:
         async with ranked(tmp_path, "import time; time.sleep(60)") as one:
-            return one.ranks.quiet()
+            return one.ranks.seconds_since_activity()
 
     assert asyncio.run(run()) == {}
 
@@ -359,7 +359,7 @@ def test_the_hang_drill_pauses_a_process_that_still_lives(tmp_path: Path) -> Non
         async with ranked(tmp_path, LOOPS, silence_s=60.0) as one:
             await one.until(lambda: "up" in one.log(0))
             one.ranks.drill("hang", 0)
-            await one.until(lambda: one.ranks.quiet()[0] > 1.5)
+            await one.until(lambda: one.ranks.seconds_since_activity()[0] > 1.5)
             (found,) = await asyncio.to_thread(take_stacks, one.ranks.pids())
             assert found.own.os_state == "S"
             verdict = judge_hang(one.ranks.reports(), {0: found}, SILENT)

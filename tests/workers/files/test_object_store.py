@@ -185,8 +185,8 @@ def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_u
                 group.actors[place.index] = Actor(Agent(given, place, "127.0.0.1", False, NO_SECRETS, "tests"))
                 await group.until(lambda: all(actor.agent.parts.launcher.ready for actor in group.actors.values()))
             group.placed.set()
-            await group.until(lambda: files.below("saved") and printed(0) == [b"waiting\n"] * 2)
-            assert files.below("work") == []
+            await group.until(lambda: files.list_files_below("saved") and printed(0) == [b"waiting\n"] * 2)
+            assert files.list_files_below("work") == []
             os.kill(group.actors[0].agent.ranks.pids()[0], signal.SIGKILL)
             await group.until(lambda: group.coordinator.group.stage is CoordinatorState.ENDED)
             assert group.coordinator.group.result.outcome is Outcome.SUCCEEDED
@@ -198,7 +198,7 @@ def test_two_nodes_with_their_own_disks_restart_and_deliver(tmp_path: Path, s3_u
             await group.lose_agents()
 
     asyncio.run(run())
-    stored = {file.path: b"".join(files.read(file, 0, file.bytes)) for file in files.below("outputs")}
+    stored = {file.path: b"".join(files.read(file, 0, file.bytes)) for file in files.list_files_below("outputs")}
     assert stored == {"outputs/model/shard-0": b"7", "outputs/model/shard-1": b"7"}
     assert os.listdir(tmp_path / "n0") == []
 
@@ -235,10 +235,10 @@ def test_a_name_cannot_leave_its_folder_in_a_store_that_resolves_dots(tmp_path: 
 def test_the_server_reads_a_limited_amount_of_indexes(s3_url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("orchestrator.services.jobs.results.files.INDEXES_BYTES", 1 << 20)
     for name in ("a.json", "b.json"):
-        assert JobFileReader("job-x", s3_url, ()).below() == []
+        assert JobFileReader("job-x", s3_url, ()).list_files_below() == []
         files_folder(s3_url).write(name, [b'{"versions": {}}'.ljust(600_000)])
     with pytest.raises(RefusedError, match="exceed 1 MiB"):
-        JobFileReader("job-x", s3_url, ()).below()
+        JobFileReader("job-x", s3_url, ()).list_files_below()
 
 
 def test_a_file_that_grows_after_it_was_listed_is_read_only_up_to_the_limit(s3_url: str) -> None:

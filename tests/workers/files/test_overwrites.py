@@ -32,11 +32,11 @@ class Job:
 
     def restart(self, generation: int, *command: str, keep_gb: float = 1) -> OverwriteGuard:
         guard = self.guard(generation, keep_gb)
-        guard.hold(find_named_places(self.files, command), tick)
+        guard.hold_copies(find_named_places(self.files, command), tick)
         return guard
 
     def kept(self) -> dict[str, str]:
-        listed = JobFileReader("job", str(self.home), ()).below("kept")
+        listed = JobFileReader("job", str(self.home), ()).list_files_below("kept")
         return {file.path.removeprefix("kept/before-generation-"): (self.home / file.path).read_text() for file in listed}
 
 
@@ -90,7 +90,7 @@ def test_ranks_may_start_before_large_copies_and_a_lost_race_is_reported(job: Jo
     job.write(log="old rows", large="x")
     os.truncate(job.work / "large", QUICK_BYTES)
     guard = job.guard(1)
-    guard.hold((), tick, before_slow_copy=lambda: job.write(log="new", large="new"))
+    guard.hold_copies((), tick, before_slow_copy=lambda: job.write(log="new", large="new"))
     guard.release(tick)
     assert job.kept() == {"1/work/log": "old rows"}
     assert job.said[0].endswith("changed first or are private: work/large")
@@ -145,5 +145,5 @@ def test_a_file_outside_that_changes_before_it_is_found_is_reported(job: Job, tm
     guard, log = job.guard(1), tmp_path / "log"
     log.write_text("new")
     os.utime(log, (later := log.stat().st_mtime + 1, later))
-    guard.hold([f"outside{log}"], tick)
+    guard.hold_copies([f"outside{log}"], tick)
     assert job.said[0].endswith(f"changed first or are private: {log}")

@@ -52,7 +52,7 @@ class Script:
             os.utime(self.work / name, (self.now, self.now))
 
     def look(self, *busy: str) -> None:
-        self.watch.look(self.now, lambda: [(self.work / name).stat().st_ino for name in busy], tick)
+        self.watch.check_newest_save(self.now, lambda: [(self.work / name).stat().st_ino for name in busy], tick)
 
     def restart(self) -> str | None:
         own = self.open()
@@ -216,7 +216,7 @@ def test_a_suspect_comes_back_unless_the_one_before_has_helped(tmp_path: Path, h
     own = script.open()
     script.watch = CheckpointWatch(own, own.prepare(1, None, tick), 1)
     script.look()
-    own.prepare(2, script.watch.doubtful, tick)
+    own.prepare(2, script.watch.doubtful_fingerprint, tick)
     assert (script.work / "last").read_bytes() == b"one"
     if has_saved:
         script.save({"last": b"three"})

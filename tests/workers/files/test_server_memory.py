@@ -51,7 +51,7 @@ def test_a_large_manifest_of_format_1_opens_with_little_memory(large: Path, tmp_
     stored = StoredCheckpoints()
     (parsed,) = catalog.list_checkpoints(str(tmp_path / JOB))
     with little_memory():
-        assert stored.listed(str(tmp_path / JOB), expected=True) == {str(large): parsed.record}
+        assert stored.list_records(str(tmp_path / JOB), expected=True) == {str(large): parsed.record}
         assert stored.verify(str(large)) is None
         (tmp_path / "a.tar").write_bytes(b"".join(stored.archive(str(large)).chunks))
         assert stored.inspect(str(tmp_path / "a.tar"), 2, None) == 20
@@ -79,7 +79,7 @@ def test_a_forged_list_of_outputs(tmp_path: Path) -> None:
     text = json.dumps({"files": [{"path": "ab/" * 10**6, "bytes": 0, "xxh3": "0" * 16}]})
     open_folder(str(tmp_path / "outputs")).write("model.json", [text.encode()])
     with little_memory(), pytest.raises(RefusedError, match="damaged"):
-        JobFileReader(JOB, str(tmp_path), ["model"]).below()
+        JobFileReader(JOB, str(tmp_path), ["model"]).list_files_below()
 
 
 def test_a_forged_index(tmp_path: Path) -> None:
@@ -87,7 +87,7 @@ def test_a_forged_index(tmp_path: Path) -> None:
     text = json.dumps({"versions": {"work/" + "ab/" * 10**6: {"generation": [1, 0], "written_ns": 0}}})
     folder.child("files").write("a.json", [text.encode()])
     with little_memory(), pytest.raises(RefusedError, match="damaged"):
-        JobFileReader(JOB, folder.url, ()).below()
+        JobFileReader(JOB, folder.url, ()).list_files_below()
     folder.remove_all()
 
 
@@ -98,16 +98,16 @@ def test_long_paths_count_by_their_memory(tmp_path: Path, monkeypatch: pytest.Mo
         for number in range(250):
             (tmp_path / "work" / name / str(number)).touch()
     files = JobFileReader(JOB, str(tmp_path), ())
-    assert len(files.below("work/short")) == 250
+    assert len(files.list_files_below("work/short")) == 250
     with pytest.raises(RefusedError, match="name a folder with fewer"):
-        files.below()
+        files.list_files_below()
 
 
 @pytest.mark.parametrize("limit", ["checkpoint.catalog.MOST_SCANNED", "storage.folders.LISTING_BYTES"])
 def test_too_many_folders_are_neither_damage_nor_an_empty_list(large: Path, limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(f"workers.{limit}", 0)
     with pytest.raises(Unavailable, match="remove"):
-        StoredCheckpoints().listed(str(large.parents[1]), expected=True)
+        StoredCheckpoints().list_records(str(large.parents[1]), expected=True)
 
 
 def test_a_listing_stops_at_its_deadline(large: Path) -> None:

@@ -80,7 +80,7 @@ def test_the_work_for_gpus_on_the_cpu() -> None:
 def test_a_partner_that_never_arrives_fails_the_pair() -> None:
     block = PortBlock(LOOPBACK)
     runner = CheckRunner(replace(CONFIG, check_timeout_seconds=40), "")
-    result = runner.network(Rendezvous(LOOPBACK, block.port, gpus=0), 0, LOOPBACK)
+    result = runner.run_network_check(Rendezvous(LOOPBACK, block.port, gpus=0), 0, LOOPBACK)
     block.free()
     assert result.status is CheckStatus.FAILED, result
 
@@ -91,7 +91,10 @@ def test_a_pair_uses_as_many_gpus_as_both_machines_have(host: str, gpus: int, us
 
 
 def test_a_node_that_has_lost_an_idle_gpu_since_its_offer_is_not_blamed() -> None:
-    assert CheckRunner(CONFIG, "", gpus=["GPU-a"]).network(Rendezvous(LOOPBACK, 1, gpus=2), 0, LOOPBACK).status is CheckStatus.UNKNOWN
+    assert (
+        CheckRunner(CONFIG, "", gpus=["GPU-a"]).run_network_check(Rendezvous(LOOPBACK, 1, gpus=2), 0, LOOPBACK).status
+        is CheckStatus.UNKNOWN
+    )
 
 
 def verdicts(nodes: str, partners: str, bad: Collection[str], seed: int) -> str:

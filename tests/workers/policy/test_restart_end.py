@@ -328,10 +328,10 @@ def test_a_job_that_stops_on_nan_does_not_save_that_state() -> None:
 
 
 def test_a_later_request_shortens_and_one_that_saves_nothing_stays() -> None:
-    asked = KEEP.asked_again(60, save=True)
+    asked = KEEP.merge(60, save=True)
     assert asked == KEEP
-    assert asked.asked_again(5, save=False) == EndRequest(KEEP.at, 5, save=False)
-    assert asked.asked_again(5, save=False).asked_again(30, save=True) == EndRequest(KEEP.at, 5, save=False)
+    assert asked.merge(5, save=False) == EndRequest(KEEP.at, 5, save=False)
+    assert asked.merge(5, save=False).merge(30, save=True) == EndRequest(KEEP.at, 5, save=False)
     cancelled = decide_group(group(CoordinatorState.SAVING, end=replace(KEEP, save=False)), idle(), NOW)
     assert (short(cancelled), cancelled.group.result.message) == ((CoordinatorState.CLOSING, STOP, "Stopped"), "ended on request")
 

@@ -43,7 +43,7 @@ class Node:
 
     def preparation(self, given: GroupSpec, **secrets: str) -> PreparationContext:
         new: PreparationContext = PreparationContext(
-            given, "n0", self.folder / "tmp", self.env, secrets, lambda: self.done.append(new.doing)
+            given, "n0", self.folder / "tmp", self.env, secrets, lambda: self.done.append(new.activity)
         )
         new.cache, new.work = self.cache, self.work
         self.preparations.append(new)

@@ -376,7 +376,7 @@ def test_a_broken_engine_is_not_the_users_error(node: Node, tmp_path: Path) -> N
 
 def test_a_job_keeps_its_image_when_the_tag_moves(podman: Podman, node: Node, tmp_path: Path) -> None:
     def get(given: GroupSpec, name: str) -> str:
-        return ImagePuller(node.preparation(given), ContainerEngine(PODMAN, "podman", (), (), ()), node.env).of_job(name)[0]
+        return ImagePuller(node.preparation(given), ContainerEngine(PODMAN, "podman", (), (), ()), node.env).ensure_job_image(name)[0]
 
     def publish(name: str) -> str:
         content = podman.add_empty(name)

@@ -143,7 +143,7 @@ def test_a_job_does_not_resume_on_other_data_but_its_retry_does(place: str, new_
 
 def test_data_that_changes_during_the_copy_is_never_cached(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     preparation = (node := new_node()).preparation(reading(tmp_path, bucket))
-    preparation._changed = lambda: preparation.doing.startswith("copying") and fill(bucket, {"a.txt": b"other"})
+    preparation._changed = lambda: preparation.activity.startswith("copying") and fill(bucket, {"a.txt": b"other"})
     with pytest.raises(ChangedInput, match=r"'a\.txt'"):
         prepare_node(preparation, True)
     assert not list(node.cache.root.glob("*.complete"))
@@ -152,7 +152,7 @@ def test_data_that_changes_during_the_copy_is_never_cached(bucket: str, new_node
 def test_a_failed_write_leaves_no_copy(bucket: str, new_node: Callable[[], Node], tmp_path: Path) -> None:
     node, given, limits = new_node(), reading(tmp_path, bucket), resource.getrlimit(resource.RLIMIT_FSIZE)
     preparation = node.preparation(given)
-    preparation._changed = lambda: preparation.doing.startswith("copying") and resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, -1))
+    preparation._changed = lambda: preparation.activity.startswith("copying") and resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, -1))
     try:
         with pytest.raises(CannotPrepare, match=r"inputs\.data: .* too large"):
             prepare_node(preparation, True)

@@ -36,7 +36,7 @@ def test_a_stranger_cannot_choose_the_image(tmp_path: Path, uid: int, expected: 
     (parent / PIN).write_text(json.dumps({"name": name, "id": "sha256:stored", "digests": ["other@sha256:stored"]}))
     node = Node(tmp_path / "node")
     retry = node.preparation(job(tmp_path, changes={"parent_url": str(parent)}))
-    _, content = ImagePuller(retry, ContainerEngine(APPTAINER, "true", (), (), ()), node.env).of_job(name)
+    _, content = ImagePuller(retry, ContainerEngine(APPTAINER, "true", (), (), ()), node.env).ensure_job_image(name)
     node.close()
     assert content == expected
 

@@ -76,7 +76,7 @@ class Job:
     @property
     def report(self) -> GroupReport:
         coordinator = self.group.coordinator
-        return coordinator.shell.report(coordinator._observation(), coordinator.clock.now())
+        return coordinator.core.report(coordinator._observation(), coordinator.clock.now())
 
     @property
     def nodes(self) -> NodeReport:

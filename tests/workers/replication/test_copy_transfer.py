@@ -153,7 +153,7 @@ def test_a_first_transfer_that_lags_ends_before_its_limit(pair: Pair, monkeypatc
     monkeypatch.setattr("workers.replication.copy_sender.TRIES", 1)
     pair.write(1)
     sender = CopySender(pair.node, SEAT, pair.port.address, lambda: None, lambda: 1, lambda: None)
-    until(lambda: sender.problem or sender.step)
+    until(lambda: sender.problem or sender.confirmed_step)
     sender.end()
     assert "Check the network" in str(sender.problem)
 
@@ -176,14 +176,14 @@ def test_rounds_keep_the_step_that_is_being_sent(pair: Pair) -> None:
     rounds = RoundRunner(pair.node, SEAT, None, lambda: pair.writer.newest, print)
     try:
         pair.write(1)
-        until(lambda: rounds.call and rounds.call.verdict.safe == 1)
+        until(lambda: rounds.request and rounds.request.verdict.safe == 1)
         with rounds.holding() as step:
             pair.write(2)
-            until(lambda: rounds.call and rounds.call.verdict.agreed == 2)
+            until(lambda: rounds.request and rounds.request.verdict.agreed == 2)
             time.sleep(0.05)
             pair.write(3)
             assert (step, sorted(pair.writer.list_steps())) == (1, [1, 2])
-        until(lambda: rounds.call and rounds.call.verdict.safe == 2)
+        until(lambda: rounds.request and rounds.request.verdict.safe == 2)
     finally:
         rounds.end()
 
@@ -202,7 +202,7 @@ def test_a_sender_that_is_always_overtaken_asks_for_rounds_and_gives_up(pair: Pa
     sender = CopySender(pair.node, SEAT, pair.port.address, lambda: None, lambda: pair.writer.newest, lambda: asked.append(True))
     until(lambda: sender.problem)
     assert "overwrite their snapshots" in str(sender.problem)
-    assert (asked, sender.step, pair.store.list_steps()) == ([True], 0, [])
+    assert (asked, sender.confirmed_step, pair.store.list_steps()) == ([True], 0, [])
 
 
 @pytest.mark.parametrize(("sent_s", "step_s", "pause_s"), [(1.5, 2.0, 0.0), (10.0, 2.0, 18.0), (0.002, 0.01, 2.0), (1.0, 0.2, 9.0)])

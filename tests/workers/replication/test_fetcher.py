@@ -87,7 +87,7 @@ def damage_block(piece: memoryview) -> None:
 
 def test_a_valid_slot_needs_no_source(tmp_path: Path) -> None:
     write(tmp_path)
-    assert not SnapshotFetcher(tmp_path).slot(wanted())
+    assert not SnapshotFetcher(tmp_path).complete_slot(wanted())
 
 
 @pytest.mark.parametrize(("damage", "blocks"), [("block", 1), ("description", 0), ("end", 2)])
@@ -98,16 +98,16 @@ def test_a_repair_takes_only_what_is_damaged(tmp_path: Path, peer: PeerSource, d
         os.truncate(path, image.start + 2 * BLOCK + 5)
     else:
         flip(path, image.start + BLOCK + 5 if damage == "block" else text.start + 3)
-    assert SnapshotFetcher(tmp_path).slot(wanted(way))
+    assert SnapshotFetcher(tmp_path).complete_slot(wanted(way))
     assert before.startswith(path.read_bytes())
     assert (usable(tmp_path), way.pieces.count(BLOCK)) == ([(True, True)], blocks)
 
 
 def test_a_block_that_was_damaged_on_the_way_comes_from_the_next_source(tmp_path: Path, peer: PeerSource) -> None:
     with pytest.raises(StateError, match=r"own part of rank 1 .* does not match its checksum"):
-        SnapshotFetcher(tmp_path).slot(wanted(Way(peer, damage_block)))
+        SnapshotFetcher(tmp_path).complete_slot(wanted(Way(peer, damage_block)))
     assert usable(tmp_path) == []
-    SnapshotFetcher(tmp_path).slot(wanted(Way(peer, damage_block), second := Way(peer)))
+    SnapshotFetcher(tmp_path).complete_slot(wanted(Way(peer, damage_block), second := Way(peer)))
     assert (usable(tmp_path), second.pieces) == ([(True, False)], [BLOCK])
 
 
@@ -119,7 +119,7 @@ def test_a_broken_connection_is_resumed_however_long_it_has_run(tmp_path: Path, 
 
     monkeypatch.setattr(fetching, "RETRY_S", 0.01)
     way = Way(peer, break_once)
-    SnapshotFetcher(tmp_path).slot(wanted(way))
+    SnapshotFetcher(tmp_path).complete_slot(wanted(way))
     assert usable(tmp_path) == [(True, False)]
     assert sum(way.pieces) == read_header(slot_path(tmp_path, 1, 0)).end - HEADER + BLOCK
 
@@ -130,8 +130,8 @@ def test_an_unreachable_source_is_skipped_or_given_up(tmp_path: Path, peer: Peer
         gone = PeerSource(PeerAddress(*closed.getsockname(), "token"))
         with monkeypatch.context() as patch, pytest.raises(StateError, match="refused"):  # noqa: PT012
             patch.setattr(fetching, "UNREACHABLE_S", 0.0)
-            SnapshotFetcher(tmp_path).slot(wanted(gone))
-        SnapshotFetcher(tmp_path).slot(wanted(gone, peer))
+            SnapshotFetcher(tmp_path).complete_slot(wanted(gone))
+        SnapshotFetcher(tmp_path).complete_slot(wanted(gone, peer))
     assert usable(tmp_path) == [(True, False)]
 
 
@@ -142,7 +142,7 @@ def test_cancel_waits_for_no_source_and_nothing_is_written_afterwards(tmp_path: 
             resume.wait(60)
 
     stalled, resume, fetcher = threading.Event(), threading.Event(), SnapshotFetcher(tmp_path)
-    call = start_thread(fetcher.slot, wanted(Way(peer, stall)))
+    call = start_thread(fetcher.complete_slot, wanted(Way(peer, stall)))
     assert stalled.wait(60)
     fetcher.cancel()
     before = slot_path(tmp_path, 1, 0).read_bytes()
@@ -155,7 +155,7 @@ def test_cancel_waits_for_no_source_and_nothing_is_written_afterwards(tmp_path: 
 def test_a_rank_that_shares_nothing_needs_no_replica(tmp_path: Path) -> None:
     write(tmp_path / "peer", shared=False)
     with listening(tmp_path / "peer") as port:
-        SnapshotFetcher(tmp_path).slot(replace(wanted(PeerSource(port.address)), shared=()))
+        SnapshotFetcher(tmp_path).complete_slot(replace(wanted(PeerSource(port.address)), shared=()))
     assert usable(tmp_path) == [(True, False)]
 
 
@@ -166,7 +166,9 @@ def test_a_replica_serves_although_its_rank_has_taken_other_snapshots(tmp_path: 
         writer = SnapshotWriter(tmp_path / str(rank), RankPosition(rank, 2, 0, 1, 0), 0)
         for step in steps:
             writer.write(step, {"frozen": NOISE, "trained": NOISE + step}, {}, pin=False)
-    SnapshotFetcher(tmp_path).slot(FetchRequest(7, 2, 1, [MemorySource(tmp_path / "1")], [ReplicaSource(MemorySource(tmp_path / "0"), 0)]))
+    SnapshotFetcher(tmp_path).complete_slot(
+        FetchRequest(7, 2, 1, [MemorySource(tmp_path / "1")], [ReplicaSource(MemorySource(tmp_path / "0"), 0)])
+    )
     assert usable(tmp_path) == [(True, False)]
 
 
@@ -174,7 +176,7 @@ def test_an_older_step_stays_in_case_the_fetch_fails(tmp_path: Path, peer: PeerS
     writer = SnapshotWriter(tmp_path, RankPosition(1, 2, 0, 1, 0), 0)
     for step in (6, 8):
         writer.write(step, {}, {}, pin=False)
-    SnapshotFetcher(tmp_path).slot(wanted(peer))
+    SnapshotFetcher(tmp_path).complete_slot(wanted(peer))
     assert sorted(held.step for held in list_snapshots(tmp_path, [1], verify=True) if held.valid) == [6, 7]
 
 

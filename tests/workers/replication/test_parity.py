@@ -208,8 +208,8 @@ def test_a_flipped_bit_in_parity_is_never_used(make: Make, section: str, survive
     nodes = make(EVEN)
     nodes.protect(1)
     path, head = nodes.file(holder, 1)
-    description = head.description(next(stripe for stripe in head.stripes if stripe.header.rank == 0))
-    flip(path, {"head": 16, "rows": HEAD + BLOCK, "checksums": head.sums.start, "description": description.start}[section])
+    description = head.description_range(next(stripe for stripe in head.stripes if stripe.header.rank == 0))
+    flip(path, {"head": 16, "rows": HEAD + BLOCK, "checksums": head.checksum_range.start, "description": description.start}[section])
     assert nodes.accepted(0, 1) == (nodes.original(0, 1) if survives else None)
 
 

@@ -58,13 +58,13 @@ def test_calls_that_the_loop_gave_up_are_known_until_they_return(answer: threadi
         calls = BoundedExecutor()
         with pytest.raises(TimeoutError):
             await calls.make(fail, limit_s=0.01)
-        assert calls.hang
+        assert calls.has_hanging_calls
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(calls.settled(), 0.01)
+            await asyncio.wait_for(calls.wait_for_hanging_calls(), 0.01)
         assert await calls.make(int, "5", limit_s=60) == 5
         answer.set()
-        await calls.settled()
-        assert not calls.hang
+        await calls.wait_for_hanging_calls()
+        assert not calls.has_hanging_calls
 
     asyncio.run(give_up())
     assert not caplog.records

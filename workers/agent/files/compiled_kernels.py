@@ -58,7 +58,7 @@ class CompiledKernels:
             with contextlib.suppress(Exception):
                 await run_in_thread(self._prepare_cache, limit_s=FETCH_TIMEOUT_S)
 
-    async def keep(self) -> None:
+    async def store_until_closed(self) -> None:
         """Copy the cache to storage whenever it has changed and come to rest."""
         took_s = 0.0
         while not self._closed:

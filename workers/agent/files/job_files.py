@@ -89,7 +89,7 @@ class JobFileManager:
         self._start_task_once("files", generation=0, work=upload_files)
 
     @property
-    def copying(self) -> bool:
+    def is_copying(self) -> bool:
         """Whether the end or the start of a generation has to wait for files."""
         # A preparation counts until its generation is launched, even if its task is done.
         is_preparing = any(
@@ -115,7 +115,7 @@ class JobFileManager:
     def doubtful_checkpoint(self) -> str | None:
         """The fingerprint of the script's checkpoint that we resumed from, if it may be torn."""
         restart = self._current_restart_files
-        return restart.watch.doubtful if restart and restart.watch else None
+        return restart.watch.doubtful_fingerprint if restart and restart.watch else None
 
     @property
     def _current_restart_files(self) -> RestartFiles | None:
@@ -124,7 +124,7 @@ class JobFileManager:
             return restart
         return None
 
-    def stopped(self, generation: int) -> None:
+    def on_ranks_stopped(self, generation: int) -> None:
         """Copy the last files and logs of a generation whose ranks have ended."""
         kinds_to_end = ("store", "share", "prepare", "hold", "guard", "watch")
         self._cancel_tasks(
@@ -200,7 +200,7 @@ class JobFileManager:
         timeout_s = QUICK_S if restart.order.has_state else None
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(may_start.wait(), timeout_s)
-        if restart.has_places:
+        if restart.may_write_outside:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(may_start.wait(), QUICK_OUTSIDE_S)
 
@@ -243,7 +243,9 @@ class JobFileManager:
         """
         generation = restart.order.generation
         let_ranks_start = partial(self._loop.call_soon_threadsafe, may_start.set)
-        await self._try_keeping_copies(partial(restart.hold, let_ranks_start), PATIENT_STALL_S)
+        await self._try_keeping_copies(
+            partial(restart.copy_endangered_files, let_ranks_start), PATIENT_STALL_S
+        )
         may_start.set()
         if restart.guard.has_copies:
             check_forever = partial(self._check_forever, restart.guard.keep_overwritten)

@@ -70,8 +70,9 @@ class RestartFiles:
         self._watch_lock = threading.Lock()
         # The name of the checkpoint from which the script starts, without its numbers.
         self._resumed_series: str | None = None
-        # Whether the job may write outside its folder. We assume so until ``hold`` has looked.
-        self.has_places = True
+        # Whether the job may write outside its folder. We assume so until
+        # ``copy_endangered_files`` has looked.
+        self.may_write_outside = True
 
     @property
     def shares_checkpoints(self) -> bool:
@@ -180,7 +181,9 @@ class RestartFiles:
             mirror.pull(tick, [BACKUP, *_find_stored_matches(url, when)])
             yield Path(folder)
 
-    def hold(self, let_ranks_start: Callable[[], object], tick: TickCallback) -> None:
+    def copy_endangered_files(
+        self, let_ranks_start: Callable[[], object], tick: TickCallback
+    ) -> None:
         """Copy the files that this generation may overwrite.
 
         Ranks that have a state from KeepStep need not wait for large ones.
@@ -202,9 +205,9 @@ class RestartFiles:
                 for checkpoint in self.watch.checkpoints.list_all(tick)
                 if is_below(checkpoint.name, OUTSIDE)
             )
-        self.has_places = bool(outside_places)
+        self.may_write_outside = bool(outside_places)
         before_slow_copy = yield_to_recovery if self.order.has_state else lambda: None
-        self.guard.hold(outside_places, tick, before_slow_copy)
+        self.guard.hold_copies(outside_places, tick, before_slow_copy)
         if self._context.index == self._spec.active_indexes[0]:
             self._report(self.guard.describe_reach(), EventReason.RESTORING)
 
@@ -229,7 +232,7 @@ class RestartFiles:
         if self._resumed_series and is_below(name_series(name), self._resumed_series):
             return True
         # Digits in the name of the guarded folder itself do not count.
-        folders_above = [place for place in self.guard.places if is_below(name, place)]
+        folders_above = [place for place in self.guard.outside_places if is_below(name, place)]
         relative_name = name.removeprefix(max(folders_above, key=len, default=""))
         is_numbered = any(map(str.isdigit, relative_name))
         return is_numbered and self._files.stat(name) is None
@@ -240,7 +243,7 @@ class RestartFiles:
         with self._watch_lock:
             if self._has_stepped:
                 self.watch.note_progress()
-            self.watch.look(time.monotonic(), list_open_inodes, tick)
+            self.watch.check_newest_save(time.monotonic(), list_open_inodes, tick)
 
     @property
     def _has_stepped(self) -> bool:

@@ -116,7 +116,7 @@ class GpuMemoryGate:
         self._wait_task: asyncio.Task[None] | None = None
         self._awaited_generation = -1
 
-    async def released(self, generation: int, wait_s: float) -> bool:
+    async def wait_until_released(self, generation: int, wait_s: float) -> bool:
         """Wait at most ``wait_s``, and return whether ``generation`` may start.
 
         If not, call again: the check goes on in the background. Raises GpuOccupied.

@@ -192,13 +192,13 @@ class LauncherClient:
             case messages.Crashed():
                 self._give_up_with_error("its launcher crashed", self._take_error())
             case messages.StoreOpened(generation, 0):  # port 0 means that it could not start
-                self.stores.ended(generation)
+                self.stores.mark_ended(generation)
                 self._count_failed_store()
             case messages.StoreOpened(generation, port):
                 self._failed_stores = 0
-                self.stores.listens(generation, port)
+                self.stores.mark_listening(generation, port)
             case messages.StoreEnded(generation):
-                self.stores.ended(generation)
+                self.stores.mark_ended(generation)
                 if self._listener:
                     self._listener.on_store_ended()
             case messages.Killed(generation, stuck):
@@ -229,9 +229,9 @@ class LauncherClient:
         if is_first:
             for library, reason in report.left_to_ranks.items():
                 texts.append(f"each start of the ranks has to import {library} again: {reason}")
-        if self.ready and self._link.not_warm is not None:
+        if self.ready and self._link.why_not_warm is not None:
             effect = f"a node had to import {self._context.spec.framework} for this job"
-            texts.append(f"{effect}, which takes seconds: {self._link.not_warm}")
+            texts.append(f"{effect}, which takes seconds: {self._link.why_not_warm}")
         if is_first and why_cold is not None and not self._starts_ranks_cold:
             effect = "each start of the ranks has to repeat the script's imports"
             texts.append(f"{effect}, because they need a new interpreter: {why_cold}")

@@ -203,7 +203,7 @@ class RankProcesses:
                     self._record_kill(rank.report)
         for number in self._ranks:
             self._log_pump.close(number)
-        self._launcher.stores.ended(generation)
+        self._launcher.stores.mark_ended(generation)
         return stuck
 
     def terminate(self) -> None:
@@ -375,20 +375,20 @@ class RankProcesses:
                 rank_by_port[int(port)] = number
         return rank_by_port
 
-    def silent(self) -> dict[int, float]:
+    def seconds_since_report(self) -> dict[int, float]:
         """Return the seconds since each rank last reported a step or phase."""
-        return {number: rank.signs.silent_s for number, rank in self._ranks.items()}
+        return {number: rank.liveness.silent_s for number, rank in self._ranks.items()}
 
     def excuse_silence(self) -> None:
         """Count the ranks' silence from now on, because they had to wait for us."""
         for rank in self._ranks.values():
-            rank.signs.shown_at = time.monotonic()
+            rank.liveness.reported_at = time.monotonic()
 
-    def idle(self) -> dict[int, float]:
+    def seconds_since_progress(self) -> dict[int, float]:
         """Return the seconds since each rank last showed any progress."""
-        return {number: rank.signs.idle_s for number, rank in self._ranks.items()}
+        return {number: rank.liveness.idle_s for number, rank in self._ranks.items()}
 
-    def quiet(self) -> dict[int, float]:
+    def seconds_since_activity(self) -> dict[int, float]:
         """Return the seconds since each running rank last printed or used the CPU.
 
         The result is empty unless the job sets ``silence_s``.
@@ -396,7 +396,7 @@ class RankProcesses:
         if self._context.spec.timeouts.silence_s is None:
             return {}
         return {
-            number: rank.signs.quiet_s
+            number: rank.liveness.quiet_s
             for number, rank in self._ranks.items()
             if rank.report.ended_at is None
         }
@@ -406,7 +406,7 @@ class RankProcesses:
 
         With ``only_urgent``, skip the full reading of a rank that has only made routine steps.
         """
-        read = WatchedRank.follow if only_urgent else WatchedRank.read_status_page
+        read = WatchedRank.update_if_urgent if only_urgent else WatchedRank.read_status_page
         limits_silence = self._context.spec.timeouts.silence_s is not None
         previous = self._list_urgent_values()
         for number, rank in self._ranks.items():
@@ -414,7 +414,9 @@ class RankProcesses:
                 continue
             read(rank)
             if rank.report.pid is not None:
-                rank.signs.sample(rank.report.pid, self._log_pump.progress(number), limits_silence)
+                rank.liveness.sample(
+                    rank.report.pid, self._log_pump.progress(number), limits_silence
+                )
         if self._read_notes() or previous != self._list_urgent_values():
             self._context.notify_change()
 

@@ -29,7 +29,7 @@ class StepTimeWindow:
     start: StepTimes = _ZERO
     next_start: StepTimes = _ZERO
 
-    def moved(self, totals: StepTimes | None) -> StepTimeWindow:
+    def moved_to(self, totals: StepTimes | None) -> StepTimeWindow:
         """Return the window that ends at ``totals``."""
         if totals is None:
             return self

@@ -44,13 +44,13 @@ class RendezvousStores:
             self._ports[generation] = asyncio.get_running_loop().create_future()
         return await asyncio.wait_for(asyncio.shield(self._ports[generation]), OPEN_TIMEOUT_S)
 
-    def listens(self, generation: int, port: int) -> None:
+    def mark_listening(self, generation: int, port: int) -> None:
         """Record that the generation's store is listening, which ends the wait in ``open``."""
         pending_port = self._ports.get(generation)
         if pending_port is not None and not pending_port.done():
             pending_port.set_result(port)
 
-    def ended(self, generation: int) -> None:
+    def mark_ended(self, generation: int) -> None:
         """Forget a store that has exited, so that the next ``open`` starts a new one."""
         if generation in self._port_blocks:
             self._port_blocks.pop(generation).free()

@@ -52,7 +52,7 @@ class WatchedRank:
     folders: list[str]  # where the rank writes; checked for a full disk when it fails
     last_words: FatalLineBuffer = field(default_factory=FatalLineBuffer)
     status_page: StatusPage | None = None
-    signs: LivenessTracker = field(default_factory=LivenessTracker)
+    liveness: LivenessTracker = field(default_factory=LivenessTracker)
     counted_page: StatusPage | None = None
     problem: str | None = None  # the first invalid value on its status page
     is_terminated: bool = False  # see ``StatusPage.mark_terminated``
@@ -63,7 +63,7 @@ class WatchedRank:
     _state_besides_step: object = None  # a change of it is a sign of life
     _stepping_page: StatusPage | None = None  # the page whose further steps are routine
 
-    def follow(self) -> None:
+    def update_if_urgent(self) -> None:
         """Update the report if something urgent has changed, or if the report is old.
 
         Otherwise only record new steps as signs of life, which is cheaper than a full reading.
@@ -75,8 +75,8 @@ class WatchedRank:
             self.read_status_page()
             return
         if self._stepping_page is not None:
-            self.signs.show((self._stepping_page.step or None, self._state_besides_step))
-        self.signs.count(self.status_page.batches, self.signs.thread)
+            self.liveness.note_report((self._stepping_page.step or None, self._state_besides_step))
+        self.liveness.note_batches(self.status_page.batches, self.liveness.thread)
         self._read_verdict()
 
     def _read_outline(self) -> object:
@@ -147,9 +147,11 @@ class WatchedRank:
         self._stepping_page = page_with_steps if new_report.new_step_at else None
         self._last_outline = outline
         self._read_at = time.monotonic()
-        self.signs.show((updates.step if updates else new_report.step, self._state_besides_step))
-        self.signs.count(status_page.progress, status_page.thread)
-        self.window = self.window.moved(new_report.times)
+        self.liveness.note_report(
+            (updates.step if updates else new_report.step, self._state_besides_step)
+        )
+        self.liveness.note_batches(status_page.progress, status_page.thread)
+        self.window = self.window.moved_to(new_report.times)
         self._complete_report(new_report, updates, had_failed=report.failed_at is not None)
 
     def _read_view(self) -> StatusView | None:
@@ -262,7 +264,7 @@ class WatchedRank:
             error=read_error(NodeFiles(self.shm).error(self.report.rank)),
             tail=tail if code != 0 else tail[-SUCCESS_TAIL_CHARACTERS:],
             os_state=None,
-            oom_killed=self.signs.oom_killed() if code != 0 else None,
+            oom_killed=self.liveness.oom_killed() if code != 0 else None,
             disk_full=describe_full_disks(self.folders) if may_lack_space else disk_full,
         )
         if code != 0:

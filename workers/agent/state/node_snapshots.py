@@ -79,7 +79,7 @@ class NodeSnapshots:
         saving_step = saving.step if saving else None
         await self.survey.take(generation, saving_step, self._inbox.take(generation))
         notes = self._context.notes
-        unreported = [note for note in self.survey.damaged() if note not in notes]
+        unreported = [note for note in self.survey.describe_damaged() if note not in notes]
         for note in unreported:
             notes.add(*note)
 

@@ -140,7 +140,7 @@ class RedundancyManager:
 
     def _find_copied_step(self) -> int:
         """Return the newest step that we have sent completely to the copy holder, or 0."""
-        return max(self._copied_step, self._sender.step if self._sender else 0)
+        return max(self._copied_step, self._sender.confirmed_step if self._sender else 0)
 
     def _start_single_process_rounds(self, position: RoundPosition) -> None:
         """Start rounds for a job with a single process.
@@ -162,7 +162,7 @@ class RedundancyManager:
         """
         if self._restored_step is None or not self._ranks.all_training:
             return False
-        round_call = self.rounds.call if self.rounds else None
+        round_call = self.rounds.request if self.rounds else None
         if len(self._context.spec.nodes) == 1:
             safe_step = self.safe_steps().in_memory or 0
         else:  # with several nodes, the rounds decide which step is safe
@@ -191,7 +191,8 @@ class RedundancyManager:
 
     def safe_steps(self) -> SafeSteps:
         """Return what this node knows about the steps that a restart would find."""
-        round_call = self.rounds.call if self.rounds else None  # the newest decision of the rounds
+        # The newest decision of the rounds.
+        round_call = self.rounds.request if self.rounds else None
         finished_step = self._ranks.finished_step()
         # For each rank: the bytes of its snapshots, by step.
         snapshots = [self._read_snapshot_sizes(rank) for rank in self._context.training_ranks]
@@ -207,7 +208,7 @@ class RedundancyManager:
             if all(step in steps for steps in snapshots):
                 return step
             # A newer step may have replaced it since we read the call.
-            return step if self.rounds and self.rounds.call != round_call else 0
+            return step if self.rounds and self.rounds.request != round_call else 0
 
         in_memory = confirm_step(round_call.verdict.agreed)
         if self._has_parity:

@@ -79,7 +79,7 @@ class ShareWriter:
         self._writing: ShareWrite | None = None
         self._late_sketches: asyncio.Task[None] | None = None
         self._reads = BoundedExecutor(MAX_READING)
-        self.stuck: list[ShareWrite] = []  # abandoned, but still waiting for storage
+        self.hanging_writes: list[ShareWrite] = []  # abandoned, but still waiting for storage
 
     @property
     def progress(self) -> SaveProgress | None:
@@ -96,11 +96,11 @@ class ShareWriter:
             shares = await self._wait_for(current)
             if current.order == order:  # otherwise a node was lost meanwhile
                 return shares
-        self.stuck = [write for write in self.stuck if not write.done]
-        if len(self.stuck) >= MAX_HANGING:
+        self.hanging_writes = [write for write in self.hanging_writes if not write.done]
+        if len(self.hanging_writes) >= MAX_HANGING:
             url = self._spec.storage_url
             raise TimeoutError(
-                f"{len(self.stuck)} earlier writes still wait for {url}; "
+                f"{len(self.hanging_writes)} earlier writes still wait for {url}; "
                 "KeepStep retries when it responds"
             )
         writing = ShareWrite(order)
@@ -116,8 +116,8 @@ class ShareWriter:
         try:
             await asyncio.wait({work, abandoned}, return_when=asyncio.FIRST_COMPLETED)
             if not work.done():
-                if writing not in self.stuck:
-                    self.stuck.append(writing)
+                if writing not in self.hanging_writes:
+                    self.hanging_writes.append(writing)
                 # Mark its exception as retrieved.
                 work.add_done_callback(lambda task: task.cancelled() or task.exception())
                 raise StateError("the write was abandoned")
@@ -241,7 +241,7 @@ class ShareWriter:
             for fetch in fetches
         )
         try:
-            calls = [start_thread(fetcher.slot, request) for request in requests]
+            calls = [start_thread(fetcher.complete_slot, request) for request in requests]
             for call in calls:
                 call.result()
         finally:

@@ -44,7 +44,7 @@ class SnapshotSurvey:
     ranks: Sequence[int]  # of this node
     world_size: int
     generation: int
-    held: tuple[StoredSnapshot, ...] = ()
+    own_snapshots: tuple[StoredSnapshot, ...] = ()
     copies: tuple[SnapshotCopy, ...] = ()
     parity: tuple[HeldParity, ...] = ()
     sketches: tuple[SketchHeader, ...] = ()
@@ -92,7 +92,7 @@ class SnapshotSurvey:
         copies = list_copies(self.shm)
         parity = list_held_parity(self.shm)
         self.pinned = {}
-        self.held = tuple(snapshots)
+        self.own_snapshots = tuple(snapshots)
         self.copies = copies
         self.parity = parity
         self.sketches = list_sketches(self.shm, self._list_ranks())
@@ -114,10 +114,10 @@ class SnapshotSurvey:
             self.shm, self.ranks, lambda header: header.end <= SMALL_SNAPSHOT_BYTES
         )
 
-    def damaged(self) -> list[tuple[int, EventReason, str]]:
+    def describe_damaged(self) -> list[tuple[int, EventReason, str]]:
         """Return (rank, reason, sentence) for each damaged snapshot."""
         notes = []
-        for snapshot in self.held:
+        for snapshot in self.own_snapshots:
             if snapshot.problem:
                 text = f"the snapshot of step {snapshot.step} is damaged: {snapshot.problem}"
                 notes.append((snapshot.rank, EventReason.STATE_UNUSABLE, text))
@@ -125,7 +125,7 @@ class SnapshotSurvey:
 
     def clear(self) -> None:
         """Forget everything, because ranks are about to overwrite it."""
-        self.held = ()
+        self.own_snapshots = ()
         self.copies = ()
         self.parity = ()
         self.sketches = ()

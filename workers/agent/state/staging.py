@@ -28,7 +28,7 @@ SKETCHES_S = 10.0  # then the ranks start without them
 class CheckpointStager:
     """Loads checkpoints for a node's ranks, and frees them after the restore.
 
-    ``answers``: checkpoint URL -> why it cannot be restored here, None if it is ready.
+    ``problem_by_url``: checkpoint URL -> why it cannot be restored here, None if it is ready.
     """
 
     def __init__(
@@ -40,33 +40,33 @@ class CheckpointStager:
         self._world_size = world_size
         self._limit_s = limit_s
         self._in_progress: set[str] = set()
-        self.answers: dict[str, CheckpointProblem | None] = {}
+        self.problem_by_url: dict[str, CheckpointProblem | None] = {}
 
     async def load(self, url: str) -> bool:
         """Copy the ranks' part of a checkpoint into shared memory, and verify it.
 
-        The outcome goes into ``answers``. Tries again if storage failed before. Returns False if
-        there was nothing to do.
+        The outcome goes into ``problem_by_url``. Tries again if storage failed before. Returns
+        False if there was nothing to do.
         """
-        earlier_problem = self.answers.get(url)
+        earlier_problem = self.problem_by_url.get(url)
         if earlier_problem is not None and earlier_problem.why is RestoreRejection.UNREADABLE:
-            del self.answers[url]
-        if url in self.answers or url in self._in_progress:
+            del self.problem_by_url[url]
+        if url in self.problem_by_url or url in self._in_progress:
             return False
         self._in_progress.add(url)
         arguments = (url, self._shm, staged_name(url), self._ranks, self._world_size)
         try:
             # A base checkpoint that is still staged was given up, and takes memory.
-            await self._free([other for other in self.answers if parse_base_name(other)])
+            await self._free([other for other in self.problem_by_url if parse_base_name(other)])
             await self._deliver_sketches(url)
             problem = await run_in_thread(stage_checkpoint, *arguments, limit_s=self._limit_s)
             seems_damaged = problem is not None and problem.why is RestoreRejection.DAMAGED
             # In an outage of storage, a good checkpoint can look damaged.
             if seems_damaged and not await self._probe.passes():
                 problem = CheckpointProblem(RestoreRejection.UNREADABLE, str(self._probe.problem))
-            self.answers[url] = problem
+            self.problem_by_url[url] = problem
         except TimeoutError as error:
-            self.answers[url] = classify_read_error(error)
+            self.problem_by_url[url] = classify_read_error(error)
         finally:
             self._in_progress.discard(url)
         return True
@@ -83,9 +83,9 @@ class CheckpointStager:
 
     async def clear(self) -> None:
         """Free the memory after the ranks have restored."""
-        await self._free(list(self.answers))
+        await self._free(list(self.problem_by_url))
 
     async def _free(self, urls: Sequence[str]) -> None:
         for url in urls:
-            self.answers.pop(url, None)  # first, so that no restart counts on it any more
+            self.problem_by_url.pop(url, None)  # first, so that no restart counts on it any more
             await asyncio.to_thread(unstage_checkpoint, self._shm, staged_name(url))

@@ -110,9 +110,9 @@ class StateFetch:
             request = build_fetch_request(
                 self._shm, self._index, step, restore.world_size, fetch, whole=bool(fetch.shared)
             )
-            return fetcher.copy(request)
+            return fetcher.complete_copy(request)
         request = build_fetch_request(self._shm, self._index, step, self._spec.world_size, fetch)
-        needed_source = fetcher.slot(request, is_older=step < restore.reached_step)
+        needed_source = fetcher.complete_slot(request, is_older=step < restore.reached_step)
         # The resume from the older step is verified against its sketch, so fetch that too.
         if needed_source and restore.held_step is not None and not fetch.is_newest:
             ports = [source.port for source in fetch.own if isinstance(source, SnapshotHolder)]

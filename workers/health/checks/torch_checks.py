@@ -68,7 +68,7 @@ def _find_accelerator_type() -> str | None:
     kind = torch.accelerator.current_accelerator()
     node_vendor = detect_vendor() or NVIDIA
     is_for_other_vendor = any(
-        getattr(torch.version, vendor.build, None)
+        getattr(torch.version, vendor.torch_version_attribute, None)
         for vendor in VENDORS
         if vendor.probe != node_vendor.probe
     )

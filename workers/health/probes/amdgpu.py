@@ -36,11 +36,11 @@ class AmdGpu:
     def uuid(self) -> str:
         return f"GPU-{self.properties.get('unique_id', 0):016x}"
 
-    def text(self, name: str) -> str:
+    def read_text(self, name: str) -> str:
         return (self.device / name).read_text().strip()
 
-    def number(self, name: str) -> int:
-        return int(self.text(name))
+    def read_number(self, name: str) -> int:
+        return int(self.read_text(name))
 
 
 def _list_gpus(root: Path) -> list[AmdGpu]:
@@ -125,7 +125,7 @@ def _count_uncorrected_errors(gpu: AmdGpu) -> int:
 
 def _read_bad_page_states(gpu: AmdGpu) -> list[str]:
     """Return the state of each bad page of memory: R for retired, P for pending, F for failed."""
-    return [line[-1] for line in gpu.text("ras/gpu_vram_bad_pages").splitlines()]
+    return [line[-1] for line in gpu.read_text("ras/gpu_vram_bad_pages").splitlines()]
 
 
 def _is_partitioned(gpu: AmdGpu) -> bool:
@@ -134,17 +134,20 @@ def _is_partitioned(gpu: AmdGpu) -> bool:
     Only the first partition has the files of the PCI device, and they describe all together.
     """
     with suppress(OSError):
-        return gpu.text("current_compute_partition") not in ("SPX", "UNKNOWN")
+        return gpu.read_text("current_compute_partition") not in ("SPX", "UNKNOWN")
     return not (gpu.device / "config").exists()
 
 
 QUERIES: dict[str, Callable[[AmdGpu], Any]] = {
     "pci": _format_pci_address,
     "uuid": lambda gpu: gpu.uuid,
-    "name": lambda gpu: gpu.text("product_name"),
-    "busy_percent": lambda gpu: gpu.number("gpu_busy_percent"),
+    "name": lambda gpu: gpu.read_text("product_name"),
+    "busy_percent": lambda gpu: gpu.read_number("gpu_busy_percent"),
     "memory_percent": lambda gpu: round(
-        100 * gpu.number("mem_info_vram_used") / max(1, gpu.number("mem_info_vram_total")), 1
+        100
+        * gpu.read_number("mem_info_vram_used")
+        / max(1, gpu.read_number("mem_info_vram_total")),
+        1,
     ),
     "processes": lambda gpu: len(_read_process_memory(gpu)),
     "temperature_c": lambda gpu: (
@@ -157,8 +160,8 @@ QUERIES: dict[str, Callable[[AmdGpu], Any]] = {
     "ecc_uncorrected": _count_uncorrected_errors,
     "retired_pages": lambda gpu: _read_bad_page_states(gpu).count("R"),
     "retirement_pending": lambda gpu: "P" in _read_bad_page_states(gpu),
-    "pcie_lanes": lambda gpu: gpu.number("current_link_width"),
-    "pcie_replays": lambda gpu: gpu.number("pcie_replay_count"),
+    "pcie_lanes": lambda gpu: gpu.read_number("current_link_width"),
+    "pcie_replays": lambda gpu: gpu.read_number("pcie_replay_count"),
     "mig": _is_partitioned,
 }
 
@@ -218,8 +221,8 @@ def read_memory(root: str = "/") -> dict[str, Any]:
     for index, gpu in enumerate(_list_gpus(Path(root))):
         with suppress(*UNREADABLE):
             if not _is_partitioned(gpu):
-                total = gpu.number("mem_info_vram_total")
-                used = gpu.number("mem_info_vram_used")
+                total = gpu.read_number("mem_info_vram_total")
+                used = gpu.read_number("mem_info_vram_used")
                 gpus[str(index)] = {
                     "uuid": gpu.uuid,
                     "total": total,

@@ -71,7 +71,7 @@ class MonitoredDevice:
         return "driver" in self.latest or "driver" in self._unreadable_signals
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether every probe has answered, or has failed more than once."""
         # A probe has answered if we have the first of its signals.
         return all(
@@ -153,11 +153,11 @@ class RealDevice(MonitoredDevice):
         return lines
 
     @property
-    def complete(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether all probes have had their chance, and NVML's events too if we need them."""
         needs_events = "events_error" in self.latest.get("probe", {}).get("kernel log", {})
         has_tried_events = self._events_error is not None
-        return super().complete and (has_tried_events or not needs_events)
+        return super().is_complete and (has_tried_events or not needs_events)
 
     @property
     def storage_mount(self) -> str:

@@ -21,17 +21,20 @@ from keepstep.reasons import EventReason
 from keepstep.snapshot.formats.checkpoint_format import parse_base_name
 from workers.contract.agent_messages import AgentStatus
 from workers.contract.messages import CheckpointRecord
-from workers.policy.checkpoints.retention import count_older, plan_pruning
+from workers.policy.checkpoints.retention import count_older_to_keep, plan_pruning
 from workers.policy.checkpoints.schedule import (
     checkpoint_backoff_s,
     choose_checkpoint_step,
     find_common_pin,
-    has_restart_cost_checkpoint,
+    has_restart_skipped_checkpoint,
     storage_backoff_s,
 )
 from workers.policy.integrity.divergence import is_nan_in_doubt
 from workers.policy.integrity.replicas import UNCOMPARED, is_uncompared
-from workers.policy.integrity.step_replay import has_hold_cost_checkpoint, is_only_held
+from workers.policy.integrity.step_replay import (
+    has_hold_skipped_checkpoint,
+    is_pinned_only_to_verify,
+)
 from workers.policy.model.actions import CoordinatorAction
 from workers.policy.model.checkpoint_actions import (
     CheckpointSaved,
@@ -111,11 +114,15 @@ def decide_checkpointing(
         return group, ()
     all_nodes_reported = len(statuses) >= len(group.spec.nodes)
     # A step that is pinned only to verify a resume must neither be saved nor unpinned here.
-    if has_running_task(observation) or not all_nodes_reported or is_only_held(group, observation):
+    if (
+        has_running_task(observation)
+        or not all_nodes_reported
+        or is_pinned_only_to_verify(group, observation)
+    ):
         return group, ()
     step, stale_pins = find_common_pin(statuses, group.spec.world_size)
     # Skip a step whose replicas may differ, or whose weights may be NaN.
-    if step is not None and (group.replicas.bars(step) or is_nan_in_doubt(group, step)):
+    if step is not None and (group.replicas.forbids_step(step) or is_nan_in_doubt(group, step)):
         return _with_checkpointing(group, missed=True), _plan_unpin({step})
     restore_test = _plan_restore_test(group, step)
     if restore_test is not None:
@@ -151,8 +158,8 @@ def _request_if_due(
     # Holding a step to verify a resume, or a restart, may have cost a periodic checkpoint too.
     is_missed = (
         group.checkpointing.missed
-        or has_hold_cost_checkpoint(group)
-        or has_restart_cost_checkpoint(group)
+        or has_hold_skipped_checkpoint(group)
+        or has_restart_skipped_checkpoint(group)
     )
     # A rank pins only one step at a time.
     can_make_up = is_missed and not any(status.pinned for status in statuses)
@@ -250,7 +257,7 @@ def apply_task_results(group: Group, observation: GroupObservation, now: float) 
                 group = _apply_pruned(group, result, now)
                 tasks = ()
             # Storage is full, but retention still keeps older checkpoints that it can give up.
-            case TaskFailed(is_full=True) if count_older(group, now):
+            case TaskFailed(is_full=True) if count_older_to_keep(group, now):
                 group, tasks = _free_storage(_apply_task_failure(group, result, now), now)
             case TaskFailed():
                 group = _apply_task_failure(group, result, now)
@@ -309,7 +316,7 @@ def _apply_restore_test(group: Group, result: RestoreTried, now: float) -> Group
             (node_result.problem for node_result in node_results if node_result.damaged), None
         )
         if damage is not None:
-            group = group.checked(now, url, damage)
+            group = group.with_check_result(now, url, damage)
         return group.with_event(
             now,
             EventReason.CHECKPOINT_UNVERIFIED,
@@ -332,7 +339,7 @@ def _apply_read_back(group: Group, result: CheckpointVerified, now: float) -> Gr
     url = result.task.url
     drilled = result.task.drilled
     damage = result.damage
-    group = group.checked(now, url, damage)
+    group = group.with_check_result(now, url, damage)
     if damage is not None:
         why = ", caused by a drill" if drilled else ""
         text = f"{url} is damaged{why}: {damage} (found in {result.seconds:.3f} s)"
@@ -348,7 +355,7 @@ def _apply_read_back(group: Group, result: CheckpointVerified, now: float) -> Gr
     urls_to_remove: tuple[str, ...] = ()
     if damage is None:
         urls_to_remove = plan_pruning(
-            group, url, result.found, result.kept_steps, count_older(group, now)
+            group, url, result.found, result.kept_steps, count_older_to_keep(group, now)
         )
     tasks = (PruneCheckpoints(urls_to_remove),) if urls_to_remove else ()
     return _with_checkpointing(group, read_back=url), tasks
@@ -405,7 +412,7 @@ def _apply_task_failure(group: Group, failed: TaskFailed, now: float) -> Group:
             failed.storage_away and group.may_wait_to_save and group.stage in COMMITS_IN
         ):
             waited_s = now - group.storage_wait.since if group.storage_wait else 0.0
-            return group.waiting_for_storage(
+            return group.with_storage_wait(
                 now,
                 f"step {step} is not saved yet: {failed.problem}",
                 retry_at=now + storage_backoff_s(waited_s),

@@ -89,7 +89,7 @@ def _plan_base_save(
     if not group.stored.checkpoints:
         return None
     newest = group.stored.checkpoints[-1]
-    if newest.generation != group.generation.number or newest.url in group.stored.damaged:
+    if newest.generation != group.generation.number or newest.url in group.stored.damaged_urls:
         return None
     sketches = [
         sketch for agent in observation.agents if agent.status for sketch in agent.status.sketches
@@ -108,7 +108,7 @@ def _save_newest(group: Group, observation: GroupObservation, now: float) -> Fin
     """
     absent = _find_absent_nodes(group, observation, now)
     if not absent and group.result.reason == Reason.STORAGE_UNAVAILABLE:
-        absent = dict.fromkeys(nodes_without_storage(group, observation), NO_STORAGE)
+        absent = dict.fromkeys(list_nodes_without_storage(group, observation), NO_STORAGE)
     observation = replace(
         observation,
         agents=tuple(agent for agent in observation.agents if agent.index not in absent),
@@ -156,7 +156,7 @@ def _is_overdue(group: Group, observation: GroupObservation, now: float) -> bool
 def _find_absent_nodes(group: Group, observation: GroupObservation, now: float) -> dict[int, str]:
     """Return the nodes for which the final checkpoint no longer waits, each with the reason."""
     # The replacement node has not got the state yet, so only the copy holder can save it.
-    if group.depends_on_holder and group.membership.is_untried:
+    if group.depends_on_holder and group.membership.has_just_changed:
         return dict.fromkeys(group.spec.active_indexes, GONE)
     has_waited_before = group.result.reason in AFTER_WAITING
     is_late = has_waited_before or now - group.since > AGENT_RETURN_S
@@ -171,7 +171,7 @@ def _find_absent_nodes(group: Group, observation: GroupObservation, now: float) 
     return absent
 
 
-def nodes_without_storage(group: Group, observation: GroupObservation) -> list[int]:
+def list_nodes_without_storage(group: Group, observation: GroupObservation) -> list[int]:
     """Return the nodes that cannot use the storage, if the others can save the newest state alone.
 
     Otherwise the list is empty.
@@ -264,7 +264,7 @@ def _conclude_without_write(
     if newest is None and has_unsaved_steps:
         if absent:
             return absent[min(absent)]
-        if group.membership.is_untried:
+        if group.membership.has_just_changed:
             return "the job was changing its nodes, and the new ones did not have the state yet"
     read_back = None if absent else plan_read_back(group)  # it would wait for the absent nodes
     return _explain_unsaved_steps(group, absent) if read_back is None else (read_back,)
@@ -278,7 +278,7 @@ def _explain_unsaved_steps(group: Group, absent: dict[int, str]) -> str | None:
     unusable_steps = group.checkpointing.last_unusable
     stored_step = group.checkpoint_step
     instead = "" if stored_step is None else f", so the newest checkpoint has step {stored_step}"
-    if group.replicas.bars(group.progress.best_step or 0):
+    if group.replicas.forbids_step(group.progress.best_step or 0):
         return f"it would mix replicas that differ{instead}"
     if unusable_steps:
         return f"a snapshot of step {unusable_steps[0]} was damaged{instead}"

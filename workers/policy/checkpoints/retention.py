@@ -19,7 +19,7 @@ OLDER = (4, 1, 0)  # checkpoints beside ``keep_last``, by how often storage was 
 FULL_S = 6 * 3600.0  # for this long after the last time
 
 
-def count_older(group: Group, now: float) -> int:
+def count_older_to_keep(group: Group, now: float) -> int:
     """Return how many older checkpoints to keep beside ``keep_last``.
 
     The more often storage was full recently, the fewer.
@@ -44,7 +44,7 @@ def plan_pruning(
     if newest in abandoned:
         return ()
     entries = [entry for entry in found if not group.has_abandoned(entry)]
-    damaged = group.stored.damaged | {
+    damaged = group.stored.damaged_urls | {
         entry.url
         for entry in entries
         if entry.problem is not None and entry.problem.why is RestoreRejection.DAMAGED

@@ -127,7 +127,7 @@ def storage_backoff_s(waited_s: float) -> float:
     return min(max(STORAGE_PAUSE_S, waited_s / 4), STORAGE_PAUSE_MAX_S)
 
 
-def has_restart_cost_checkpoint(group: Group) -> bool:
+def has_restart_skipped_checkpoint(group: Group) -> bool:
     """Return whether a restart from memory has skipped a periodic checkpoint.
 
     That is the last one that was due up to the restored step. Returns False once another checkpoint

@@ -30,7 +30,7 @@ def remember_counted(group: Group, ranks: Sequence[RankReport]) -> Group:
     if lacks_own_count and not group.protection.starts.counts_from_zero:
         return group.with_progress(counted_step=0)  # it counts, but the job's step is unknown
     # An optimizer that has loaded no state begins a new count.
-    earlier_step = group.progress.counted_step if loaded_step(counted) else None
+    earlier_step = group.progress.counted_step if find_loaded_step(counted) else None
     highest_step = max(earlier_step or 0, *(rank.step or 0 for rank in counted))
     return group.with_progress(counted_step=highest_step)
 
@@ -81,7 +81,7 @@ def _begin_reporting(group: Group) -> Group:
     return replace(group, time_account=account).with_progress(reports_steps=True, counted_step=None)
 
 
-def loaded_step(ranks: Sequence[RankReport]) -> int | None:
+def find_loaded_step(ranks: Sequence[RankReport]) -> int | None:
     """Return the step of the checkpoint that the script has loaded itself, or None if unknown.
 
     A new optimizer gives None too, because the script may have loaded only weights.
@@ -90,7 +90,7 @@ def loaded_step(ranks: Sequence[RankReport]) -> int | None:
     return lowest_step or None
 
 
-def resumed_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
+def find_resumed_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
     """Return the step from which the script has continued.
 
     0 if it has provably started over, and None if the step is unknown.
@@ -101,7 +101,7 @@ def resumed_step(group: Group, ranks: Sequence[RankReport]) -> int | None:
         and starts.counts_from_zero
         and any(r.counted for r in ranks)
     )
-    return 0 if has_started_over else loaded_step(ranks)
+    return 0 if has_started_over else find_loaded_step(ranks)
 
 
 def job_step(rank: RankReport, counts_from_zero: bool = False) -> int | None:

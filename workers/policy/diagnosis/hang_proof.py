@@ -48,23 +48,24 @@ TEXT_OF_ALL = 32_768
 class GroupSilence:
     """How long a group has shown no sign of life, and how long it may."""
 
-    age: float  # seconds
+    age_s: float  # seconds
     since: float  # Unix time of the last sign of life
-    limit: float  # seconds
-    name: str  # of the setting behind the limit
-    steps: bool = True  # no steps; False: no log output and no CPU time, for scripts without steps
+    limit_s: float  # seconds
+    setting_name: str  # of the setting behind the limit
+    # No steps; False: no log output and no CPU time, for scripts without steps.
+    is_about_steps: bool = True
     # For this long after ``since``, a rank still showed progress; the limit counts from then.
     progress_s: float = 0.0
 
     @property
-    def over(self) -> bool:
+    def is_over_limit(self) -> bool:
         """Whether the time without any sign of progress exceeds the limit."""
-        return self.age - self.progress_s > self.limit
+        return self.age_s - self.progress_s > self.limit_s
 
     @property
-    def over_at(self) -> float:
+    def limit_reached_at(self) -> float:
         """The Unix time at which the limit is reached, unless there is more progress."""
-        return self.since + self.progress_s + self.limit
+        return self.since + self.progress_s + self.limit_s
 
     @property
     def has_progressed(self) -> bool:
@@ -75,18 +76,18 @@ class GroupSilence:
         return self.progress_s >= NOTABLE_PROGRESS_S
 
     @property
-    def said(self) -> str:
+    def description(self) -> str:
         """The silence in words, for a message."""
-        missing = "step" if self.steps else "log output and no CPU time"
-        text = f"no {missing} for {self.age:.1f} s"
+        missing = "step" if self.is_about_steps else "log output and no CPU time"
+        text = f"no {missing} for {self.age_s:.1f} s"
         if self.has_progressed:
-            text += f" and no sign of progress for {self.age - self.progress_s:.1f} s"
+            text += f" and no sign of progress for {self.age_s - self.progress_s:.1f} s"
         return text
 
     @property
-    def setting(self) -> str:
+    def limit_description(self) -> str:
         """The limit and the setting behind it in words, for a message."""
-        return f"the limit is {format_duration(self.limit)}, set by {self.name}"
+        return f"the limit is {format_duration(self.limit_s)}, set by {self.setting_name}"
 
 
 class RankActivity(StrEnum):
@@ -224,12 +225,12 @@ def judge_hang(
     if certain:
         setting = "timeouts.deadlock_s sets how soon KeepStep acts on proof of a hang"
     else:
-        setting = silence.setting
+        setting = silence.limit_description
     return FailureVerdict(
         kind,
         FailureCause.HANG,
         rank,
-        f"{silence.said}; {why}",
+        f"{silence.description}; {why}",
         signature,
         silence.since,
         excerpt=excerpt,
@@ -263,9 +264,9 @@ def describe_pause(
     if more_busy > 0:
         ranks_are = "ranks are" if more_busy > 1 else "rank is"
         about_others = f"; {more_busy} more {ranks_are} busy too"
-    prefix = "the job is still starting: " if silence.name == "timeouts.start_s" else ""
+    prefix = "the job is still starting: " if silence.setting_name == "timeouts.start_s" else ""
     message = (
-        f"{prefix}rank {slowest.rank} has been {_describe_place(place)} for {silence.age:.0f} s"
+        f"{prefix}rank {slowest.rank} has been {_describe_place(place)} for {silence.age_s:.0f} s"
         f"{about_others}. {_describe_limit(silence)}"
     )
     return slowest.rank, place, message
@@ -273,15 +274,15 @@ def describe_pause(
 
 def _describe_limit(silence: GroupSilence) -> str:
     """Return a sentence that tells the user when KeepStep would restart the silent job."""
-    if math.isinf(silence.limit):
+    if math.isinf(silence.limit_s):
         return (
             "KeepStep restarts the job only with proof of a hang, "
-            f"or if you set {silence.name} and the job is idle for that long"
+            f"or if you set {silence.setting_name} and the job is idle for that long"
         )
     condition = " without a sign of progress" if silence.has_progressed else ""
     return (
-        f"KeepStep restarts the job only after {format_duration(silence.limit)}{condition}, "
-        f"set by {silence.name}"
+        f"KeepStep restarts the job only after {format_duration(silence.limit_s)}{condition}, "
+        f"set by {silence.setting_name}"
     )
 
 

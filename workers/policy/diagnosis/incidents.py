@@ -18,7 +18,7 @@ from keepstep.reasons import EventReason
 from workers.contract.agent_messages import RestoreOrder
 from workers.contract.messages import FirstRestore, FollowUp, Incident, LastStep, RankReport
 from workers.contract.protection import LaterStage
-from workers.policy.diagnosis.counted_steps import resumed_step
+from workers.policy.diagnosis.counted_steps import find_resumed_step
 from workers.policy.diagnosis.gpu_faults import EXCERPT_CHARS
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.causes import FailureCause
@@ -47,7 +47,7 @@ def _node_name(group: Group, node_id: str | None) -> str | None:
     return next((place.label for place in group.spec.nodes if place.node_id == node_id), None)
 
 
-def with_witnesses(
+def correct_by_survivors(
     verdict: FailureVerdict, group: Group, observation: GroupObservation
 ) -> FailureVerdict:
     """Correct the verdict on a lost node by what the remaining agents know of their ranks.
@@ -236,7 +236,7 @@ def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
     if group.progress.counted_step is not None:  # the script reports no steps, and restores nothing
         return group
     # Until the attempt trains, a new choice replaces the first, unless a failure has caused it.
-    if group.first and (group.first_restore is None or group.recovery is None):
+    if group.has_never_trained and (group.first_restore is None or group.recovery is None):
         first_restore = FirstRestore(restore.step, restore.source, restore.newest_step)
         group = replace(group, first_restore=first_restore)
     outage = _list_open_incidents(group)
@@ -253,7 +253,7 @@ def needs_last_step(group: Group) -> bool:
     """
     if group.stage is not CoordinatorState.TRAINING or group.generation.training:
         return False
-    if group.first and group.spec.attempt > 1:
+    if group.has_never_trained and group.spec.attempt > 1:
         return True
     return any(incident.at_least for incident in _list_open_incidents(group))
 
@@ -390,7 +390,7 @@ def with_phases(recovery: RecoveryProgress, ranks: tuple[RankReport, ...], now: 
 
 def mark_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Group:
     """Mark the generation as training, close the open incidents, and report the recovery."""
-    if group.first:
+    if group.has_never_trained:
         # Ranks may have ended before we noticed that they train.
         started_at = min([now, *(rank.ended_at for rank in ranks if rank.ended_at is not None)])
         group = replace(group, started_at=started_at)
@@ -478,7 +478,7 @@ def _close_open_incidents(
         if group.progress.counted_step is None:
             return with_later_loss(incident, group.protection.later_stage)
         has_new_step = "first_step" in newest.phases_ms
-        step = resumed_step(group, ranks) if has_new_step else None
+        step = find_resumed_step(group, ranks) if has_new_step else None
         return with_script_resume(incident, step)
 
     for incident in group.history.incidents:

@@ -15,7 +15,12 @@ from keepstep.protocol.protection import ProtectionLevel, ProtectionReport
 from keepstep.reasons import EventReason
 from workers.contract.messages import RankReport
 from workers.contract.protection import LaterStage, StartHistory, StartKind
-from workers.policy.diagnosis.protection import DECLARED, PROVEN, decide_protection, is_unseen
+from workers.policy.diagnosis.protection import (
+    DECLARED,
+    PROVEN,
+    decide_protection,
+    runs_without_visible_steps,
+)
 from workers.policy.model.group import Group
 
 REMEDIES = {
@@ -43,7 +48,9 @@ def remember_start(group: Group, now: float) -> Group:
     if rank.rank != 0:  # the node of rank 0 has not reported
         return group.with_protection(starts=starts)
     shows_no_steps = (
-        group.generation.number > 0 and starts.step_before is None and is_unseen(group, now)
+        group.generation.number > 0
+        and starts.step_before is None
+        and runs_without_visible_steps(group, now)
     )
     new_starts = _update_start_history(starts, rank, shows_no_steps)
     subject = f"Generation {group.generation.number}"

@@ -66,7 +66,7 @@ def decide_protection(group: Group, now: float) -> ProtectionReport | None:
     None if the ranks do not show it yet.
     """
     reports = [report for report in map(_find_protection, group.ranks) if report]
-    if not reports and group.protection.report is None and is_unseen(group, now):
+    if not reports and group.protection.report is None and runs_without_visible_steps(group, now):
         reports = [UNSEEN]
     lowest = min(reports, key=lambda report: report.level.order, default=None)
     if lowest is SNAPSHOTS and len(reports) < group.spec.world_size:  # the others may have less
@@ -99,7 +99,7 @@ def _lacks_snapshots(rank: RankReport) -> bool:
     return _find_protection(rank) not in (None, SNAPSHOTS)
 
 
-def is_unseen(group: Group, now: float) -> bool:
+def runs_without_visible_steps(group: Group, now: float) -> bool:
     """Return whether the script seems to do its work without any step that KeepStep sees."""
     if any(rank.step or rank.restored is not None for rank in group.ranks):
         return False

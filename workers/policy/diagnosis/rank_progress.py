@@ -38,7 +38,7 @@ def mark_ended_if_raised(rank: RankReport, now: float) -> RankReport:
     return rank
 
 
-def training_since(group: Group, ranks: tuple[RankReport, ...], now: float) -> float | None:
+def find_training_start(group: Group, ranks: tuple[RankReport, ...], now: float) -> float | None:
     """Return the Unix time from which the generation counts as training. None: not known yet.
 
     Usually that is when the last rank made its first new step. For a script that reports no steps,
@@ -97,7 +97,7 @@ def measure_silence(
     running = {rank.rank: rank for rank in ranks if rank.ended_at is None}
     if not running:
         return None
-    if is_unattached(group, ranks):
+    if expects_no_steps(group, ranks):
         return _measure_unreported_silence(group, observation, running, now)
     has_auto_limit = group.spec.timeouts.hang_s == "auto"
     # After its trainer, a script without KeepStep's calls cannot announce its remaining work.
@@ -114,7 +114,7 @@ def measure_silence(
     return GroupSilence(silent_s, now - silent_s, limit_s, setting, progress_s=progress_s)
 
 
-def is_unattached(group: Group, ranks: tuple[RankReport, ...]) -> bool:
+def expects_no_steps(group: Group, ranks: tuple[RankReport, ...]) -> bool:
     """Return whether no rank reports steps, and none is expected to by now.
 
     Earlier steps raise no expectation if only a trainer's callback has reported them
@@ -138,10 +138,10 @@ def _measure_unreported_silence(
     if limit_s:
         quiet_s = _measure_age_s(group, observation, running, now, lambda status: status.quiet)
         inactivity = GroupSilence(
-            quiet_s, now - quiet_s, limit_s, "timeouts.silence_s", steps=False
+            quiet_s, now - quiet_s, limit_s, "timeouts.silence_s", is_about_steps=False
         )
     has_steps = group.progress.counted_step is not None or group.progress.reports_steps
-    if not has_steps or (inactivity and inactivity.over):
+    if not has_steps or (inactivity and inactivity.is_over_limit):
         return inactivity
     silent_s = _measure_age_s(group, observation, running, now, lambda status: status.silent)
     return GroupSilence(silent_s, now - silent_s, math.inf, "timeouts.silence_s")

@@ -130,7 +130,7 @@ def compare_replicas(
         group = group.with_replicas(difference=None)
     by_step = _collect_digests(group, observation)
     for step, digests in _choose_comparable(group, observation, by_step):
-        if group.replicas.compares(step):
+        if group.replicas.should_compare(step):
             group = _compare_step(group, step, digests, now)
     difference = group.replicas.difference
     if difference is None:
@@ -192,9 +192,8 @@ def _find_held_generation(group: Group, observation: GroupObservation) -> int | 
     None if it is unknown or abandoned.
     """
     generation = group.generation.number
-    if group.restore is None and has_inherited(
-        group, observation
-    ):  # this attempt has not launched yet
+    # This attempt has not launched yet.
+    if group.restore is None and has_inherited(group, observation):
         # The nodes may still have snapshots of different histories.
         if not are_all_ranks_stopped(observation) or drop_stale_snapshots(group, observation):
             return None
@@ -430,7 +429,7 @@ def _ends_unsaved(group: Group, difference: ReplicaDifference) -> bool:
         if rank.exit_code == 0 and (rank.step_at or 0.0) < difference.found_at + SEPARATING_S
     ]
     last_step = group.progress.best_step or 0
-    return len(finished_early) == group.spec.world_size and group.replicas.bars(last_step)
+    return len(finished_early) == group.spec.world_size and group.replicas.forbids_step(last_step)
 
 
 def separate_replicas(group: Group, observation: GroupObservation) -> tuple[SeparateReplicas, ...]:

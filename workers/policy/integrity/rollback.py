@@ -157,7 +157,7 @@ def drop_abandoned(group: Group, catalog: tuple[CatalogEntry, ...]) -> list[Cata
     return wanted
 
 
-def begin_repeat(group: Group, restore: RestoreOrder, now: float) -> Group:
+def record_rollback_target(group: Group, restore: RestoreOrder, now: float) -> Group:
     """During a rollback, record the state that it goes back to, and tell the user.
 
     The steps after that state count as progress again when they are repeated.

@@ -177,7 +177,7 @@ def is_doubtful_repeat(group: Group, step: int) -> bool:
     )
 
 
-def has_hold_cost_checkpoint(group: Group) -> bool:
+def has_hold_skipped_checkpoint(group: Group) -> bool:
     """Return whether holding a step has made the ranks miss the next periodic checkpoint.
 
     A rank pins only one step at a time. Returns False once that or a later checkpoint was
@@ -196,7 +196,7 @@ def has_hold_cost_checkpoint(group: Group) -> bool:
     return all((rank.step or 0) > due_step + 1 for rank in group.ranks)
 
 
-def is_only_held(group: Group, observation: GroupObservation) -> bool:
+def is_pinned_only_to_verify(group: Group, observation: GroupObservation) -> bool:
     """Return whether a rank has pinned the held step, and that is not meant for a checkpoint."""
     held_step = group.restore.held_step if group.restore else None
     step_to_save = group.verification.differing_step
@@ -212,7 +212,7 @@ def is_only_held(group: Group, observation: GroupObservation) -> bool:
 
 def release_held(group: Group, observation: GroupObservation) -> tuple[UnpinSnapshots, ...]:
     """Let the ranks overwrite the held step once the resume has a verdict that does not need it."""
-    if group.verification.is_pending or not is_only_held(group, observation):
+    if group.verification.is_pending or not is_pinned_only_to_verify(group, observation):
         return ()
     assert group.restore is not None
     assert group.restore.held_step is not None

@@ -37,7 +37,7 @@ class NodeLoss:
 
     evidence: str
     ranks_ended: bool  # no rank can run there any more
-    shunned: bool = False  # the node looks healthy to the server, but the job cannot use it
+    must_be_shunned: bool = False  # the node looks healthy to the server, but the job cannot use it
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,7 @@ def _choose_split_loss(
     loss = NodeLoss(
         describe_broken_link(group, worst.witness, worst.link),
         _have_ranks_ended(group, worst.peer, broken=[], now=now),
-        shunned=True,
+        must_be_shunned=True,
     )
     return {worst.peer.index: loss}
 

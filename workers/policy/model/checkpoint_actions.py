@@ -185,6 +185,6 @@ class CheckpointState:
     full_at: tuple[float, ...] = ()  # the last two times at which storage was full
     base_generation: int = -1  # the newest one that has tried to write a base checkpoint
 
-    def without_last_tries(self) -> CheckpointState:
+    def without_failed_final_save(self) -> CheckpointState:
         """Forget a final checkpoint that has failed, because the job trains on."""
         return replace(self, last_problem=None, last_unusable=(), last_tries=0)

@@ -104,15 +104,15 @@ class Group:
     protection: ProtectionState = field(default_factory=ProtectionState)
     verification: VerificationState = field(default_factory=VerificationState)
 
-    def go(self, stage: CoordinatorState, now: float) -> Group:
+    def enter_stage(self, stage: CoordinatorState, now: float) -> Group:
         """Return the group in a new stage, whose time limits count from ``now``."""
         return replace(self, stage=stage, since=now, away_since=None)
 
     def stop_training(self, stage: CoordinatorState, now: float) -> Group:
         """Go to a stage that stops the ranks of this generation."""
-        return self.go(stage, now).with_generation(training=False, stacks_asked_at=None)
+        return self.enter_stage(stage, now).with_generation(training=False, stacks_asked_at=None)
 
-    def waiting_for_storage(self, now: float, problem: str, **changes: Any) -> Group:
+    def with_storage_wait(self, now: float, problem: str, **changes: Any) -> Group:
         """Begin or continue a wait for storage. ``changes`` are fields of ``StorageWait``.
 
         The wait keeps its first problem, so that the job's message does not change with each try.
@@ -195,7 +195,7 @@ class Group:
         if step is None:
             return None
         for checkpoint in self.stored.checkpoints:
-            if checkpoint.step == step and checkpoint.url not in self.stored.damaged:
+            if checkpoint.step == step and checkpoint.url not in self.stored.damaged_urls:
                 return None
         return step
 
@@ -253,10 +253,10 @@ class Group:
 
     def close(self, now: float, outcome: Outcome, reason: Reason, message: str) -> Group:
         """Set the outcome. Remaining processes must still be stopped."""
-        group = replace(self.go(CoordinatorState.CLOSING, now), storage_wait=None)
+        group = replace(self.enter_stage(CoordinatorState.CLOSING, now), storage_wait=None)
         return group.with_result(outcome=outcome, reason=reason, message=message)
 
-    def checked(self, now: float, url: str, problem: str | None) -> Group:
+    def with_check_result(self, now: float, url: str, problem: str | None) -> Group:
         """Record the result of reading a checkpoint back; ``problem``: its damage."""
         return self.with_stored(
             checks=(*self.stored.checks, CheckpointCheck(url, now, problem))[-KEPT_RECORDS:]
@@ -268,7 +268,7 @@ class Group:
 
         That is one that it has committed, or the one that it has bypassed to verify its resume.
         """
-        unusable_urls = self.stored.damaged | self.stored.barred
+        unusable_urls = self.stored.damaged_urls | self.stored.excluded_urls
         stored: list[CheckpointRecord | CatalogEntry | None] = [
             *self.stored.checkpoints,
             self.stored.bypassed,
@@ -311,7 +311,7 @@ class Group:
         return self.progress.reports_steps and has_launched and not self.is_rolling_back
 
     @property
-    def backing_off(self) -> bool:
+    def is_backing_off(self) -> bool:
         """Whether all ranks have ended and the next start is delayed."""
         stopped_at = self.recovery.stopped_at if self.recovery is not None else None
         if self.stage != CoordinatorState.STOPPING or stopped_at is None:
@@ -319,7 +319,7 @@ class Group:
         return stopped_at < (self.history.not_before or 0.0)
 
     @property
-    def first(self) -> bool:
+    def has_never_trained(self) -> bool:
         """Whether no generation of this attempt has trained yet."""
         return self.started_at is None
 
@@ -329,10 +329,12 @@ class Group:
 
         Only then is it the job's own error if that storage refuses it.
         """
-        return self.spec.names_storage and self.first and self.spec.first_generation == 0
+        return (
+            self.spec.names_storage and self.has_never_trained and self.spec.first_generation == 0
+        )
 
     @property
-    def fetching(self) -> bool:
+    def is_fetching(self) -> bool:
         """Whether ranks start while their nodes still verify or fetch the state."""
         is_pending = self.restore is not None and self.restore.pending
         return is_pending and self.stage in (CoordinatorState.LAUNCHING, CoordinatorState.TRAINING)

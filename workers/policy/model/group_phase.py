@@ -10,7 +10,7 @@ from workers.policy.model.group import CoordinatorState, Group
 
 # (phase during the first start, phase during a restart, message). Messages also follow "while
 # KeepStep was".
-SHOWN: dict[CoordinatorState, tuple[GroupPhase, GroupPhase, str]] = {
+DISPLAY_BY_STAGE: dict[CoordinatorState, tuple[GroupPhase, GroupPhase, str]] = {
     CoordinatorState.PLACING: (
         GroupPhase.PLACING,
         GroupPhase.RECOVERING,
@@ -56,7 +56,7 @@ SHOWN: dict[CoordinatorState, tuple[GroupPhase, GroupPhase, str]] = {
 
 def describe_phase(group: Group) -> tuple[GroupPhase, str]:
     """Return the phase and the message that users see."""
-    is_first_start = group.first and group.recovery is None
+    is_first_start = group.has_never_trained and group.recovery is None
     if group.stage is CoordinatorState.FINISHING and group.membership.lost:
         return (
             GroupPhase.RECOVERING,
@@ -69,9 +69,9 @@ def describe_phase(group: Group) -> tuple[GroupPhase, str]:
         )
         if group.stage is CoordinatorState.TRAINING:
             return GroupPhase.RUNNING, text
-        _, restart_phase, _ = SHOWN[group.stage]
+        _, restart_phase, _ = DISPLAY_BY_STAGE[group.stage]
         return restart_phase, text
-    if group.backing_off:
+    if group.is_backing_off:
         return GroupPhase.RECOVERING, _describe_delay(group)
     if group.stage == CoordinatorState.REPLACING and not group.membership.spares:
         limit_s = group.spec.timeouts.replace_s
@@ -84,13 +84,13 @@ def describe_phase(group: Group) -> tuple[GroupPhase, str]:
         return phase, _describe_start(group)
     if group.stage == CoordinatorState.WARMING and group.preparing:
         return (GroupPhase.PREPARING if is_first_start else GroupPhase.RECOVERING), group.preparing
-    first_phase, restart_phase, message = SHOWN[group.stage]
+    first_phase, restart_phase, message = DISPLAY_BY_STAGE[group.stage]
     return (first_phase if is_first_start else restart_phase), message
 
 
 def _describe_start(group: Group) -> str:
     """Return the message for ranks that run, but have made no new step yet."""
-    if group.fetching:
+    if group.is_fetching:
         return "verifying the state, and copying missing parts from other nodes' memory"
     if group.is_stepping and group.restore is not None and group.progress.best_step is not None:
         return f"repeating steps {group.restore.step + 1} to {group.progress.best_step}"

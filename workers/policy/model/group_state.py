@@ -30,7 +30,7 @@ class EndRequest:
     save: bool = False
     will_resume: bool = False  # the job is being suspended
 
-    def asked_again(self, grace_s: float, save: bool, will_resume: bool = False) -> EndRequest:
+    def merge(self, grace_s: float, save: bool, will_resume: bool = False) -> EndRequest:
         """Merge a later request.
 
         It can only shorten the grace period or drop the save, because requests may arrive out of
@@ -173,13 +173,13 @@ class CheckpointInventory:
     kept_step: int | None = None
 
     @property
-    def damaged(self) -> frozenset[str]:
+    def damaged_urls(self) -> frozenset[str]:
         """URLs of checkpoints that were damaged when last read."""
         newest = {check.url: check.problem for check in self.checks}
         return frozenset(url for url, problem in newest.items() if problem is not None)
 
     @property
-    def barred(self) -> frozenset[str]:
+    def excluded_urls(self) -> frozenset[str]:
         """URLs of ``excluded``."""
         return frozenset(entry.url for entry in self.excluded)
 

@@ -103,6 +103,6 @@ class GroupMembership:
         return self.vacate is not None and self.vacate.whole and not self.refusal
 
     @property
-    def is_untried(self) -> bool:
+    def has_just_changed(self) -> bool:
         """Whether the active nodes have changed and have not trained yet."""
         return self.last_trained_size is not None

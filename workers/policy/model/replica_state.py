@@ -45,13 +45,13 @@ class ReplicaState:
     uncompared_after: int | None = None
 
     @property
-    def stay_apart(self) -> bool:
+    def will_keep_differing(self) -> bool:
         """Whether the replicas will differ after a restart too."""
         if self.blames_script:
             return True
         return self.difference is not None and self.difference.remedy is ReplicaRemedy.SEPARATE
 
-    def compares(self, step: int) -> bool:
+    def should_compare(self, step: int) -> bool:
         """Return whether to compare the replicas of ``step``, because a difference would be new.
 
         After a difference, that is so only if it was limited to an earlier step, and has been
@@ -63,7 +63,7 @@ class ReplicaState:
         is_skipped = difference.remedy is ReplicaRemedy.SKIP_STEP
         return is_skipped and bool(difference.evidence) and step > difference.step
 
-    def bars(self, step: int) -> bool:
+    def forbids_step(self, step: int) -> bool:
         """Return whether the snapshots of ``step`` must not be used, as they may mix replicas.
 
         A difference may have begun long before it showed. So it bars all steps until each rank

@@ -72,13 +72,14 @@ class RestartLimits(Protocol):
 class RestartBudget:
     """The budget of a failure class.
 
-    ``same``: this many equal failures in a row without a new step end the attempt.
+    ``max_same_failures``: this many equal failures in a row without a new step end the attempt.
     """
 
     paid_by: FailureClass  # this class's budget pays
     budget: Callable[[RestartLimits], int]  # restarts; see ``count_spent``
-    same: int
-    without_steps: bool = False  # ``same`` also applies to scripts that report no steps
+    max_same_failures: int
+    # ``max_same_failures`` also applies to scripts that report no steps.
+    applies_without_steps: bool = False
     remedy: Callable[[GroupSpec], str] = lambda spec: ""  # what the user can do about it
 
 
@@ -94,35 +95,37 @@ def _disk_advice(spec: GroupSpec) -> str:
     return ". Free some space there, or point checkpoint.storage or TMPDIR to a larger disk"
 
 
-TABLE: dict[FailureClass, RestartBudget] = {
+BUDGET_BY_CLASS: dict[FailureClass, RestartBudget] = {
     FailureClass.USER: RestartBudget(
         FailureClass.USER,
         lambda limits: 1 if limits.max_user_errors == "auto" else limits.max_user_errors,
-        same=2,
-        without_steps=True,
+        max_same_failures=2,
+        applies_without_steps=True,
     ),
     FailureClass.OUT_OF_MEMORY: RestartBudget(
         FailureClass.OUT_OF_MEMORY,
         lambda limits: OUT_OF_MEMORY_BUDGET,
-        same=2,
-        without_steps=True,
+        max_same_failures=2,
+        applies_without_steps=True,
         remedy=_memory_advice,
     ),
     FailureClass.DISK_FULL: RestartBudget(
         FailureClass.DISK_FULL,
         lambda limits: DISK_FULL_BUDGET,
-        same=2,
-        without_steps=True,
+        max_same_failures=2,
+        applies_without_steps=True,
         remedy=_disk_advice,
     ),
     FailureClass.INFRASTRUCTURE: RestartBudget(
-        FailureClass.INFRASTRUCTURE, lambda limits: limits.max_infrastructure, same=6
+        FailureClass.INFRASTRUCTURE, lambda limits: limits.max_infrastructure, max_same_failures=6
     ),
     FailureClass.UNKNOWN: RestartBudget(
-        FailureClass.INFRASTRUCTURE, lambda limits: limits.max_infrastructure, same=3
+        FailureClass.INFRASTRUCTURE, lambda limits: limits.max_infrastructure, max_same_failures=3
     ),
     # Only a forged report has such a failure.
-    FailureClass.INTERNAL: RestartBudget(FailureClass.INFRASTRUCTURE, lambda limits: 0, same=1),
+    FailureClass.INTERNAL: RestartBudget(
+        FailureClass.INFRASTRUCTURE, lambda limits: 0, max_same_failures=1
+    ),
 }
 
 
@@ -200,7 +203,7 @@ def count_spent(
     """
     counts_all = payer == FailureClass.USER and limits.max_user_errors != "auto"
     counted = failures if counts_all else _list_failures_since_progress(failures, step)
-    return sum(1 for failure in counted if TABLE[failure.kind].paid_by == payer)
+    return sum(1 for failure in counted if BUDGET_BY_CLASS[failure.kind].paid_by == payer)
 
 
 def trim_failures(failures: Sequence[Failure], limits: RestartLimits) -> tuple[Failure, ...]:
@@ -209,12 +212,12 @@ def trim_failures(failures: Sequence[Failure], limits: RestartLimits) -> tuple[F
     kept = []
     count_since_progress = len(_list_failures_since_progress(failures, step=None))
     for age, failure in enumerate(reversed(failures)):
-        payer = TABLE[failure.kind].paid_by
+        payer = BUDGET_BY_CLASS[failure.kind].paid_by
         counts_by_payer[payer] += 1
         max_kept = KEPT_FAILURES
         # A failure that may still count toward its budget must not be dropped too early.
         if age < count_since_progress or payer == FailureClass.USER:
-            max_kept += TABLE[payer].budget(limits)
+            max_kept += BUDGET_BY_CLASS[payer].budget(limits)
         if counts_by_payer[payer] <= max_kept:
             kept.append(failure)
     return tuple(reversed(kept))
@@ -289,7 +292,7 @@ def _check_budget(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
     Its budget may be spent, or the same failure may repeat too often without a new step. ``group``
     includes the new failure.
     """
-    rule = TABLE[verdict.kind]
+    rule = BUDGET_BY_CLASS[verdict.kind]
     spec = group.spec
     spent = count_spent(
         group.history.failures, rule.paid_by, spec.restart, group.progress.reached_step
@@ -306,7 +309,7 @@ def _check_budget(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
             Reason.BUDGET_SPENT,
             f"the budget of {budget} restarts without a new step is spent{rule.remedy(spec)}",
         )
-    if same_count >= rule.same and _knows_progress(group, verdict):
+    if same_count >= rule.max_same_failures and _knows_progress(group, verdict):
         return RestartRefusal(
             Reason.NO_PROGRESS,
             f"the same failure occurred {same_count} times in a row without a new "
@@ -321,7 +324,7 @@ def _knows_progress(group: Group, verdict: FailureVerdict) -> bool:
     Most classes of failures need reported steps for that. A hang needs none, unless the count of
     the optimizer's updates is known not to continue after a restart.
     """
-    if group.expects_steps or TABLE[verdict.kind].without_steps:
+    if group.expects_steps or BUDGET_BY_CLASS[verdict.kind].applies_without_steps:
         return True
     return verdict.cause == FailureCause.HANG and group.progress.counted_step != 0
 
@@ -340,7 +343,10 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
         if not (failure.is_drill or failure.is_excused)
     )
     same_count = _count_same_failures(failures)
-    if _knows_progress(group, verdict) and same_count > TABLE[verdict.kind].same:
+    if (
+        _knows_progress(group, verdict)
+        and same_count > BUDGET_BY_CLASS[verdict.kind].max_same_failures
+    ):
         return RestartRefusal(
             Reason.NO_PROGRESS,
             f"the same failure occurred {same_count} times in a row without a new step, "

@@ -19,7 +19,7 @@ from workers.policy.diagnosis.hang_proof import (
     judge_hang,
 )
 from workers.policy.diagnosis.rank_progress import (
-    is_unattached,
+    expects_no_steps,
     measure_silence,
     stack_check_delay_s,
 )
@@ -48,7 +48,7 @@ class HangCheck:
     verdict: FailureVerdict | None = None  # why the group hangs; None if it may continue
     actions: tuple[TakeStacks, ...] = ()
     look_again_at: float | None = None
-    all_ranks: bool = True  # False: restarting the blamed rank may be enough
+    must_restart_all: bool = True  # False: restarting the blamed rank may be enough
 
 
 def check_hang(
@@ -61,10 +61,10 @@ def check_hang(
     silence = measure_silence(group, observation, ranks, now)
     if silence is None:
         return HangCheck(group.with_generation(stacks_asked_at=None))
-    suspicious_s = silence.limit
-    if silence.steps:
+    suspicious_s = silence.limit_s
+    if silence.is_about_steps:
         suspicious_s = min(suspicious_s, stack_check_delay_s(group, ranks))
-    if silence.age <= suspicious_s:
+    if silence.age_s <= suspicious_s:
         return HangCheck(
             group.with_generation(stacks_asked_at=None),
             look_again_at=silence.since + suspicious_s + AFTER_DEADLINE_S,
@@ -73,7 +73,7 @@ def check_hang(
     if asked_at is None or asked_at < silence.since:  # no stacks were requested in this silence
         return _request_stacks(group, now)
     stacks = _collect_complete_stacks(observation, asked_at)
-    max_wait_s = STACKS_S if silence.over else LOST_S
+    max_wait_s = STACKS_S if silence.is_over_limit else LOST_S
     if stacks is None and now - asked_at < max_wait_s:
         return HangCheck(
             group,
@@ -85,19 +85,19 @@ def check_hang(
         frozen = _list_frozen_ranks(list_needed_serving_ranks(group, ranks), stacks)
         if frozen:
             verdict = judge_hang(frozen, stacks, silence, certain=True)
-            return HangCheck(group, verdict, all_ranks=silence.over)
+            return HangCheck(group, verdict, must_restart_all=silence.is_over_limit)
         is_cautious = _has_hung_before(group) or _cannot_announce_work(group, ranks)
         is_proven = is_hang_proven(group.spec, ranks, stacks, again=is_cautious)
-    if silence.over or is_proven:
+    if silence.is_over_limit or is_proven:
         stacks = stacks or _collect_received_stacks(observation, asked_at)
         return HangCheck(group, judge_hang(ranks, stacks, silence, is_proven))
     # It may be only a long pause. The longer it lasts, the less often we check.
-    next_check_at = asked_at + min(SELDOM_S, max(AGAIN_S, silence.age / 2))
+    next_check_at = asked_at + min(SELDOM_S, max(AGAIN_S, silence.age_s / 2))
     if stacks is None or now >= next_check_at:
         return _request_stacks(group, now)
     return HangCheck(
         _report_pause(group, ranks, stacks, silence, now),
-        look_again_at=min(next_check_at, silence.over_at + AFTER_DEADLINE_S),
+        look_again_at=min(next_check_at, silence.limit_reached_at + AFTER_DEADLINE_S),
     )
 
 
@@ -106,7 +106,7 @@ def _cannot_announce_work(group: Group, ranks: tuple[RankReport, ...]) -> bool:
 
     It then cannot tell us that it saves, so a restart might cut a save short.
     """
-    if group.progress.counted_step is not None or is_unattached(group, ranks):
+    if group.progress.counted_step is not None or expects_no_steps(group, ranks):
         return True
     return any(rank.has_stepped_down or rank.has_left_trainer for rank in ranks)
 
@@ -172,9 +172,9 @@ def _report_pause(
     """Report a long pause once per attempt and place, because work such as evaluation repeats."""
     rank, place, text = describe_pause(ranks, stacks, silence)
     has_stepped = any(report.step or report.updates for report in ranks)
-    is_loading = is_unattached(group, ranks) and not has_stepped
+    is_loading = expects_no_steps(group, ranks) and not has_stepped
     shortest_s = group.spec.timeouts.start_s if is_loading else MIN_PAUSE_S
-    if silence.age < shortest_s or place in group.log.pauses:
+    if silence.age_s < shortest_s or place in group.log.pauses:
         return group
     group = group.with_log(pauses=(*group.log.pauses, place)[-KEPT_PAUSES:])
     return group.with_event(now, EventReason.LONG_PAUSE, text, rank)

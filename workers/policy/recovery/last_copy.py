@@ -48,7 +48,7 @@ def save_copy(group: Group, observation: GroupObservation, now: float) -> Transi
     """
     if not has_running_task(observation):
         if group.membership.lost and _prefers_new_node(group, now):
-            return group.go(CoordinatorState.REPLACING, now)
+            return group.enter_stage(CoordinatorState.REPLACING, now)
         problem = _find_transient_problem(group)
         if problem and not group.membership.lost:  # the job has its replacement node already
             return _retry_fetch(group, now, problem)
@@ -86,7 +86,7 @@ def _retry_fetch(group: Group, now: float, problem: str) -> GroupDecision:
         f"{problem}"
     )
     group = group.with_event(now, EventReason.STATE_UNUSABLE, text)
-    group = group.go(CoordinatorState.STOPPING, now)
+    group = group.enter_stage(CoordinatorState.STOPPING, now)
     checkpointing = replace(group.checkpointing, last_problem=None)
     group = replace(group, checkpointing=checkpointing, storage_wait=None)
     group = group.with_history(not_before=now + REFETCH_S)

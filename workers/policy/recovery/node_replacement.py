@@ -43,7 +43,7 @@ from workers.policy.preemption import (
     lacks_snapshot_memory,
     refuse_early,
 )
-from workers.policy.recovery.budget import TABLE
+from workers.policy.recovery.budget import BUDGET_BY_CLASS
 from workers.policy.recovery.last_copy import must_save_copy
 from workers.policy.recovery.on_failure import (
     format_node_names,
@@ -86,7 +86,7 @@ def handle_lost_nodes(group: Group, observation: GroupObservation, now: float) -
             blamed_rank=None,
         )
     has_lost_all_nodes = len(group.membership.lost) == len(group.members)
-    if group.first or has_lost_all_nodes or _has_lost_all_snapshots(group):
+    if group.has_never_trained or has_lost_all_nodes or _has_lost_all_snapshots(group):
         text = f"{evidence}, so the job needs other nodes"
         return lose_with_incident(group, now, verdict, verdict.node, Reason.NODE_LOST, text)
     if group.recovery is None:
@@ -96,14 +96,14 @@ def handle_lost_nodes(group: Group, observation: GroupObservation, now: float) -
             group, now, f"{evidence}, and the node with the copy of its state cannot keep that"
         )
     if group.stage is not CoordinatorState.REPLACING:
-        group = group.go(CoordinatorState.REPLACING, now)
+        group = group.enter_stage(CoordinatorState.REPLACING, now)
     return replace_nodes(group, observation, now)
 
 
 def _give_up_replacement(group: Group, now: float, why: str) -> Transition:
     """End the attempt. If only a copy holder has the state, let it write that to storage first."""
     if group.depends_on_holder:
-        return group.go(CoordinatorState.SAVING, now)
+        return group.enter_stage(CoordinatorState.SAVING, now)
     return lose_group(group, now, Reason.NODE_LOST, why)
 
 
@@ -132,7 +132,7 @@ def _follows_from_loss(group: Group, verdict: FailureVerdict) -> bool:
 
 def needs_node_change(group: Group, now: float) -> bool:
     """Return whether stopped ranks should not simply restart on the same nodes."""
-    if group.first:
+    if group.has_never_trained:
         return False
     return choose_active_nodes(group, now) != group.spec.nodes or _failed_on_sick_node(group, now)
 
@@ -152,9 +152,9 @@ def replace_nodes(group: Group, observation: GroupObservation, now: float) -> Tr
     """Wait until no rank runs and enough nodes are ready, then change the active nodes."""
     lost = find_lost_nodes(group, observation, now)
     if not lost and not needs_node_change(group, now):  # the node is back
-        if group.recovery is not None and not group.membership.is_untried:
+        if group.recovery is not None and not group.membership.has_just_changed:
             group = amend_incident(group, action=FollowUp.RESTART)
-        return group.go(CoordinatorState.STOPPING, now)
+        return group.enter_stage(CoordinatorState.STOPPING, now)
     running_agents = [agent for agent in observation.agents if not _has_stopped(group, agent, lost)]
     waited_s = now - group.since
     replace_s = group.spec.timeouts.replace_s
@@ -174,9 +174,9 @@ def replace_nodes(group: Group, observation: GroupObservation, now: float) -> Tr
     chosen = choose_active_nodes(group, now)
     if chosen is not None and chosen != group.spec.nodes:
         for place in group.spec.nodes:
-            if place.index in lost and lost[place.index].shunned:
+            if place.index in lost and lost[place.index].must_be_shunned:
                 group = shun_node(group, place, now)
-        group = _activate_nodes(group, chosen, now).go(CoordinatorState.STOPPING, now)
+        group = _activate_nodes(group, chosen, now).enter_stage(CoordinatorState.STOPPING, now)
         # Return a decision, so that the next stage gets a new observation. This one still shows
         # the old nodes.
         return GroupDecision(group, (), "LineupChanged", now)
@@ -218,7 +218,7 @@ def _needs_lost_nodes(group: Group, observation: GroupObservation) -> bool:
     # Parity makes up for one node, and draining nodes are not expected back.
     if len(membership.lost) < 2 or membership.lost <= membership.draining:
         return False
-    if membership.is_untried or not group.may_hold_state:
+    if membership.has_just_changed or not group.may_hold_state:
         return False
     survivors = tuple(agent for agent in observation.agents if agent.index not in membership.lost)
     statuses = [agent.status for agent in survivors if agent.status]
@@ -292,7 +292,7 @@ def _activate_nodes(group: Group, chosen: ActiveNodes, now: float) -> Group:
         last_trained_size=membership.last_trained_size or len(before),
     )
     # The new nodes get a fresh start: forget failed fetches, and a copy holder's failed saves.
-    checkpointing = group.checkpointing.without_last_tries()
+    checkpointing = group.checkpointing.without_failed_final_save()
     group = replace(
         group, spec=replace(group.spec, nodes=chosen), unfetched=(), checkpointing=checkpointing
     )
@@ -382,7 +382,9 @@ def _is_persistently_broken(group: Group, place: NodePlace, now: float) -> bool:
         hardware_failures.append(failure)
     if not hardware_failures:
         return False
-    is_last_try = len(hardware_failures) + 1 >= TABLE[FailureClass.INFRASTRUCTURE].same
+    is_last_try = (
+        len(hardware_failures) + 1 >= BUDGET_BY_CLASS[FailureClass.INFRASTRUCTURE].max_same_failures
+    )
     return now - hardware_failures[-1].at >= MONITOR_S or is_last_try
 
 

@@ -84,7 +84,7 @@ def _choose_vacate(
     why = f"node {name} is shutting down"
     is_too_late_to_move = any(now >= _compute_move_deadline(group, each) for each in shutdowns)
     server_wants_end = grant.vacate is not None and grant.vacate.whole
-    if group.first or is_too_late_to_move or server_wants_end:
+    if group.has_never_trained or is_too_late_to_move or server_wants_end:
         return Vacate(why, whole=True, urgent=True)
     if all(now - shutdown.since < GRANT_S for shutdown in shutdowns):
         return grant.vacate  # the server may still grant other nodes
@@ -138,15 +138,15 @@ def must_save_now(group: Group, observation: GroupObservation, now: float) -> bo
     if any(rank.ended_at is not None for rank in ranks):
         return False
     if not any(rank.restored_at for rank in ranks):  # they are starting, or have no snapshots
-        if group.generation.training or group.membership.is_untried:
+        if group.generation.training or group.membership.has_just_changed:
             return False
-        return not has_own_progress(group, observation)
+        return not must_let_script_save(group, observation)
     has_snapshots = all(rank.restored_at and not rank.has_stepped_down for rank in ranks)
     is_half_over = any(now >= (shutdown.since + shutdown.deadline) / 2 for shutdown in shutdowns)
     return has_snapshots and is_half_over
 
 
-def has_own_progress(group: Group, observation: GroupObservation) -> bool:
+def must_let_script_save(group: Group, observation: GroupObservation) -> bool:
     """Return whether a shutdown ends ranks that have made steps without snapshots.
 
     Only the script can save such steps. So the ranks need SIGTERM, even if the steps are repeated
@@ -156,7 +156,7 @@ def has_own_progress(group: Group, observation: GroupObservation) -> bool:
     if (
         not _list_pressing_shutdowns(group, observation)
         or not membership.should_vacate
-        or membership.is_untried
+        or membership.has_just_changed
     ):
         return False
     return any(

@@ -19,7 +19,7 @@ from workers.policy.membership.lost_nodes import describe_broken_link, find_lost
 from workers.policy.model.actions import StopRanks
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import REPEAT_S, CoordinatorState, Group, GroupDecision
-from workers.policy.model.group_phase import SHOWN
+from workers.policy.model.group_phase import DISPLAY_BY_STAGE
 from workers.policy.model.group_state import RecoveryProgress
 from workers.policy.model.observation import AgentObservation, GroupObservation, list_lost_agents
 from workers.policy.recovery.budget import FINAL_REASONS, charge_failure, shorten_signature
@@ -73,7 +73,7 @@ def judge_start_problem(
     fails_everywhere = len(problems) > 1 and kinds.count(FailureClass.UNKNOWN) == len(
         observation.agents
     )
-    has_never_started = group.first and group.spec.first_generation == 0
+    has_never_started = group.has_never_trained and group.spec.first_generation == 0
     all_refused = all(agent.status and agent.status.storage_refused for agent in observation.agents)
     wrong_storage = group.storage_is_untried and all_refused
     if has_user_error or (fails_everywhere and has_never_started) or wrong_storage:
@@ -167,7 +167,7 @@ def lost_node_verdict(
     agent = next(agent for agent in observation.agents if agent.index == index)
     loss = find_lost_nodes(group, observation, now)[index]
     evidence = loss.evidence + _describe_activity(group)
-    if loss.shunned:  # either end of the link may be at fault
+    if loss.must_be_shunned:  # either end of the link may be at fault
         return FailureVerdict(
             FailureClass.INFRASTRUCTURE,
             FailureCause.NETWORK,
@@ -242,9 +242,9 @@ def _judge_broken_link(
 
 def _describe_activity(group: Group) -> str:
     """Return a clause that says what KeepStep was doing, or "" while the ranks train."""
-    if group.stage not in SHOWN:
+    if group.stage not in DISPLAY_BY_STAGE:
         return ""
-    _, _, activity = SHOWN[group.stage]
+    _, _, activity = DISPLAY_BY_STAGE[group.stage]
     return f" while KeepStep was {activity}"
 
 

@@ -30,9 +30,9 @@ def await_outputs(group: Group, observation: GroupObservation, now: float) -> Tr
         return replace(group, storage_wait=None)
     if result is None or result.generation != group.generation.number:  # no answer yet
         if group.end is not None:
-            return group.go(CoordinatorState.ENDING, now)
+            return group.enter_stage(CoordinatorState.ENDING, now)
         if storage_problem is not None:
-            group = group.waiting_for_storage(now, storage_problem)
+            group = group.with_storage_wait(now, storage_problem)
         return GroupDecision(
             group, (StoreOutputs(group.generation.number),), "StoringOutputs", now + REPEAT_S
         )

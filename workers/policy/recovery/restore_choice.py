@@ -15,7 +15,7 @@ from workers.contract.messages import Outcome
 from workers.policy.diagnosis.incidents import count_lost_steps, describe_lost_steps, name_source
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.integrity.replicas import note_uncompared
-from workers.policy.integrity.rollback import begin_repeat, drop_abandoned
+from workers.policy.integrity.rollback import drop_abandoned, record_rollback_target
 from workers.policy.integrity.step_replay import is_doubtful_repeat, plan_repeat
 from workers.policy.integrity.verification import begin_resume, complete_incidents, judge_resume
 from workers.policy.model.actions import (
@@ -118,7 +118,7 @@ def _restore_from_storage(
 
     If there are only damaged ones, the job fails. If there are none, it starts from zero.
     """
-    excluded_urls = group.stored.barred
+    excluded_urls = group.stored.excluded_urls
     candidates = [
         entry for entry in drop_abandoned(group, catalog) if entry.url not in excluded_urls
     ]
@@ -131,7 +131,7 @@ def _restore_from_storage(
             group = skip_damaged(group, now, damaged)
         if chosen.problem is not None:
             return _handle_rejection(group, observation, now, chosen, ReadCatalog(group.since))
-        return _choose_checkpoint(group, chosen).go(CoordinatorState.STAGING, now)
+        return _choose_checkpoint(group, chosen).enter_stage(CoordinatorState.STAGING, now)
     damaged_entries = [*group.stored.excluded, *candidates]
     if damaged_entries:
         listed = "; ".join(f"step {entry.step}: {entry.problem}" for entry in damaged_entries[:10])
@@ -189,7 +189,7 @@ def _choose_checkpoint(group: Group, entry: CatalogEntry) -> Group:
     A base holds a slightly earlier step, from which the ranks repeat and compare. It gets only one
     try, at the start of an attempt with the same number of ranks.
     """
-    is_first_try = group.first and group.stored.bypassed is None
+    is_first_try = group.has_never_trained and group.stored.bypassed is None
     if entry.base is None or not is_first_try or entry.world_size != group.spec.world_size:
         return replace(group, restore=_build_restore_order(group, entry))
     group = group.with_stored(bypassed=entry)
@@ -276,12 +276,12 @@ def decide_staging(group: Group, observation: GroupObservation, now: float) -> T
                 f"be read: {problem or 'timeout'}"
             )
             group = group.with_event(now, EventReason.RESTORING, text)
-            return group.go(CoordinatorState.LOCATING, now)
+            return group.enter_stage(CoordinatorState.LOCATING, now)
     elif problem is not None:
         entry = CatalogEntry(url, restore.step, problem)
         if problem.why is not RestoreRejection.DAMAGED:
             return _handle_rejection(group, observation, now, entry, StageCheckpoint(url))
-        return skip_damaged(group, now, entry).go(CoordinatorState.LOCATING, now)
+        return skip_damaged(group, now, entry).enter_stage(CoordinatorState.LOCATING, now)
     if all_answered:
         return _launch_from(group, observation, now, restore)
     if is_late:
@@ -301,18 +301,18 @@ def _launch_from(
     group = complete_incidents(judge_resume(group, observation, now, is_over=True))
     group, restore = plan_repeat(group, observation, restore, now)
     group = report_lost_state(group, observation, now, restore)
-    group = begin_repeat(group, restore, now)
+    group = record_rollback_target(group, restore, now)
     group = count_lost_steps(group, restore)
     group = note_uncompared(group, observation, restore)
     text = _describe_resume(group, observation, restore)
     if text is not None:
         group = group.with_event(now, EventReason.RESTORING, text)
     group = replace(
-        group.go(CoordinatorState.LAUNCHING, now),
+        group.enter_stage(CoordinatorState.LAUNCHING, now),
         # Listing the checkpoints has claimed the folder.
         spec=group.spec if group.spec.owns_folder else replace(group.spec, owns_folder=True),
         generation=Generation(newest_generation(group, observation) + 1),
-        restore=replace(restore, separates_replicas=group.replicas.stay_apart),
+        restore=replace(restore, separates_replicas=group.replicas.will_keep_differing),
     )
     group = begin_resume(group, restore)
     return group if restore.pending else mark_state_ready(group)
@@ -358,7 +358,11 @@ def _handle_disturbance(
     node_failure = find_node_failure(group, observation, now)
     if node_failure is not None:
         return _handle_failed_start(group, observation, now, node_failure)
-    return None if are_all_ranks_stopped(observation) else group.go(CoordinatorState.LOCATING, now)
+    return (
+        None
+        if are_all_ranks_stopped(observation)
+        else group.enter_stage(CoordinatorState.LOCATING, now)
+    )
 
 
 def _handle_failed_start(

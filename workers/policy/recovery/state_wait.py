@@ -71,13 +71,15 @@ def _handle_failed_fetch(
             f"so its holder writes it to storage: {problem}"
         )
         group = group.with_event(now, EventReason.STATE_UNUSABLE, text)
-        return group.go(CoordinatorState.SAVING, now)
+        return group.enter_stage(CoordinatorState.SAVING, now)
     text = (
         f"step {restore.step} cannot be restored from the nodes' memory, "
         f"so the ranks restart from the next best state: {problem}"
     )
     group = replace(
-        group.with_event(now, EventReason.STATE_UNUSABLE, text).go(CoordinatorState.STOPPING, now),
+        group.with_event(now, EventReason.STATE_UNUSABLE, text).enter_stage(
+            CoordinatorState.STOPPING, now
+        ),
         unfetched=(*group.unfetched, restore.step),
     )
     return GroupDecision(
@@ -90,7 +92,7 @@ def is_awaiting_state(group: Group, observation: GroupObservation) -> bool:
 
     They would not follow SIGTERM either.
     """
-    if group.fetching:
+    if group.is_fetching:
         return True
     is_training = group.stage is CoordinatorState.TRAINING
     return is_training and any(agent.status and agent.status.fetch for agent in observation.agents)
@@ -113,7 +115,10 @@ def mark_state_ready(group: Group) -> Group:
     )
     restore = replace(group.restore, pending=False) if group.restore else None
     return replace(
-        group, restore=restore, unfetched=(), checkpointing=group.checkpointing.without_last_tries()
+        group,
+        restore=restore,
+        unfetched=(),
+        checkpointing=group.checkpointing.without_failed_final_save(),
     )
 
 

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from keepstep.reasons import EventReason, Reason
 from workers.contract.messages import FailureClass
-from workers.policy.checkpoints.final_checkpoint import nodes_without_storage
+from workers.policy.checkpoints.final_checkpoint import list_nodes_without_storage
 from workers.policy.diagnosis.incidents import amend_incident, new_incident, put_incident
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.actions import StopRanks
@@ -68,7 +68,7 @@ def blame_storage(
         group = replace(put_incident(group, incident), recovery=RecoveryProgress(incident, now))
         group = group.with_event(now, EventReason.FAILURE, incident.message)
     group = group.stop_training(CoordinatorState.STOPPING, now)
-    return group.waiting_for_storage(now, problem, needs_writes=has_exited)
+    return group.with_storage_wait(now, problem, needs_writes=has_exited)
 
 
 def await_storage(group: Group, observation: GroupObservation, now: float) -> Transition | None:
@@ -95,11 +95,11 @@ def await_storage(group: Group, observation: GroupObservation, now: float) -> Tr
         checkpointing = replace(group.checkpointing, retry_at=0.0)
         return replace(group, storage_wait=None, checkpointing=checkpointing)
     if group.stage is CoordinatorState.LAUNCHING:  # some nodes may have started their ranks
-        return group.go(CoordinatorState.STOPPING, now)
+        return group.enter_stage(CoordinatorState.STOPPING, now)
     if wait is None:
         if group.recovery is not None and not group.recovery.incident.hint:
             group = amend_incident(group, hint="the restart had to wait for the storage")
-        return group.waiting_for_storage(now, problem)
+        return group.with_storage_wait(now, problem)
     is_stopped = are_all_ranks_stopped(observation) and all(
         agent.status and agent.status.fenced >= group.generation.number
         for agent in observation.agents
@@ -123,11 +123,11 @@ def _free_nodes(
     stored_step = group.checkpoint_step or group.spec.committed_step
     is_stored = newest is None or newest.step <= stored_step
     # If only some nodes lack the storage, the others may be able to save the state.
-    if not (is_stored or nodes_without_storage(group, observation)):
+    if not (is_stored or list_nodes_without_storage(group, observation)):
         return None
     group = replace(group, storage_wait=None)
     is_node_at_fault = 0 < len(list_unready_agents(observation)) < len(observation.agents)
-    if group.first and group.stage is CoordinatorState.WARMING and is_node_at_fault:
+    if group.has_never_trained and group.stage is CoordinatorState.WARMING and is_node_at_fault:
         verdict = FailureVerdict(
             FailureClass.INFRASTRUCTURE,
             FailureCause.CANNOT_START,

@@ -67,7 +67,7 @@ def update_copy_holder(group: Group, observation: GroupObservation, now: float) 
         return replace(group, unfetched=()).with_copy(is_usable=False)
     is_dismissed = group.membership.copy.must_go and _has_stopped_sending(observation)
     # If the training node is lost or new, and the copy is not needed, the holder is of no more use.
-    if is_dismissed or group.membership.lost or group.membership.is_untried:
+    if is_dismissed or group.membership.lost or group.membership.has_just_changed:
         return _retire_holder(group, now)
     return _update_needed_bytes(group, observation, now)
 
@@ -158,7 +158,9 @@ def _update_needed_bytes(group: Group, observation: GroupObservation, now: float
     """
     is_young = group.started_at is None or now - group.started_at < TRAINED_S
     is_changing = (
-        bool(group.membership.lost) or group.membership.is_untried or group.stage in _ENDING_STAGES
+        bool(group.membership.lost)
+        or group.membership.has_just_changed
+        or group.stage in _ENDING_STAGES
     )
     if len(group.spec.nodes) > 1 or group.spec.trial or is_young or is_changing:
         return group.with_copy(bytes=0)
@@ -254,7 +256,7 @@ def _is_copy_needed(
             and stored_step < (group.progress.best_step or 0)
             and _find_own_step(group, observation) < max(stored_step, 1)
         )
-    if group.membership.is_untried:  # the training node is new, and lacks the state
+    if group.membership.has_just_changed:  # the training node is new, and lacks the state
         return True
     if list_lost_agents(observation, now):  # a restart waits for the next agent, but a save may not
         return group.stage in _SAVING_STAGES
@@ -271,7 +273,7 @@ def _find_own_step(group: Group, observation: GroupObservation) -> int:
 
 def _is_barred(group: Group, step: int) -> bool:
     """Return whether snapshots of ``step`` must not be used: a rollback, or differing replicas."""
-    return group.is_rolling_back or group.replicas.bars(step)
+    return group.is_rolling_back or group.replicas.forbids_step(step)
 
 
 def _is_copy_discarded(group: Group, step: int) -> bool:
@@ -300,7 +302,7 @@ def _forget_holder(group: Group, now: float) -> Group:
     assert copy.holder is not None
     membership = group.membership
     # The state is nowhere else if the training node is lost, or is new and has no node to ask.
-    is_choosing = membership.is_untried and group.stage in _CHOOSES_STATE
+    is_choosing = membership.has_just_changed and group.stage in _CHOOSES_STATE
     lacks_other_source = bool(membership.lost) or (is_choosing and not membership.leaving)
     if (
         copy.has_step

@@ -66,8 +66,10 @@ def find_state_in_memory(
         parts = locations[step, world_size]
         has_fetch_failed = step in group.unfetched
         # After a failed fetch, a step is usable only if it needs no more verification.
-        if len(parts.whole) == current_size and not (parts.unverified and has_fetch_failed):
-            return RestoreOrder(Source.MEMORY, step, pending=parts.unverified)
+        if len(parts.complete_ranks) == current_size and not (
+            parts.has_unverified and has_fetch_failed
+        ):
+            return RestoreOrder(Source.MEMORY, step, pending=parts.has_unverified)
         if not has_fetch_failed and not _find_missing_ranks(group, parts, world_size):
             return RestoreOrder(
                 Source.PEER,
@@ -94,14 +96,17 @@ def find_older_states(
         if agent.status
         for snapshot in agent.status.holdings
     }
-    if group.unfetched or locations[newest.step, current_size].whole != ranks_with_snapshots:
+    if (
+        group.unfetched
+        or locations[newest.step, current_size].complete_ranks != ranks_with_snapshots
+    ):
         return {}
     return {
-        step: replace(newest, step=step, pending=newest.pending or parts.unverified)
+        step: replace(newest, step=step, pending=newest.pending or parts.has_unverified)
         for (step, world_size), parts in locations.items()
         if world_size == current_size
         and step < newest.step
-        and parts.whole == ranks_with_snapshots
+        and parts.complete_ranks == ranks_with_snapshots
         and not _find_missing_ranks(group, parts, current_size)
     }
 
@@ -109,7 +114,7 @@ def find_older_states(
 def is_in_all_slots(group: Group, observation: GroupObservation, step: int) -> bool:
     """Return whether every rank has its whole snapshot of ``step`` on its own node."""
     parts = _locate_parts(group, observation)[step, group.spec.world_size]
-    return len(parts.whole) == group.spec.world_size
+    return len(parts.complete_ranks) == group.spec.world_size
 
 
 def plan_fetches(group: Group, observation: GroupObservation) -> dict[int, tuple[FetchPlan, ...]]:
@@ -173,7 +178,9 @@ def plan_repairs(group: Group, observation: GroupObservation, step: int) -> tupl
     stand_ins = cycle(present_nodes)
     repairs = []
     for node in spec.active_indexes:
-        incomplete_ranks = [rank for rank in spec.ranks_on(node) if rank not in parts.whole]
+        incomplete_ranks = [
+            rank for rank in spec.ranks_on(node) if rank not in parts.complete_ranks
+        ]
         if incomplete_ranks:
             writer = node if node in present_nodes else next(stand_ins)
             repairs.append(ShareRepair(node, writer, tuple(map(plan_rank, incomplete_ranks))))
@@ -193,10 +200,10 @@ def _make_fetch_planner(
     ports = {agent.index: agent.status.inbox for agent in holders if agent.status}
     replicas_by_local_rank = {
         local_rank: _ReplicaHolders(rank_by_node, ports)
-        for local_rank, rank_by_node in parts.shared.items()
+        for local_rank, rank_by_node in parts.shared_sources.items()
     }
     # Plan a rebuild from parity for all ranks, because any part may turn out to be damaged.
-    rebuilds = plan_rebuilds(parts.parity, parts.places, set(range(world_size)))
+    rebuilds = plan_rebuilds(parts.parity, parts.port_by_rank, set(range(world_size)))
 
     def plan_rank(rank: int) -> FetchPlan:
         position, local_rank = divmod(rank, per_node)
@@ -204,13 +211,14 @@ def _make_fetch_planner(
         if local_rank in replicas_by_local_rank:
             home = active_nodes[position % len(active_nodes)]  # the job may have shrunk
             shared_sources = replicas_by_local_rank[local_rank].nearest(home)
-        if rank in parts.repairable:  # it has a slot, which cannot be the source of its own repair
+        # It has a slot, which cannot be the source of its own repair.
+        if rank in parts.ranks_with_own_part:
             shared_sources = tuple(
                 holder
                 for holder in shared_sources
                 if (holder.node, holder.rank) != (active_nodes[position], rank)
             )
-        own_sources = list(parts.own.get(rank, ()))
+        own_sources = list(parts.own_sources.get(rank, ()))
         if rank in rebuilds:
             own_sources.append(rebuilds[rank])
         return FetchPlan(rank, tuple(own_sources), shared_sources)
@@ -275,7 +283,7 @@ def report_lost_state(
         return group
     # Ranks that have a snapshot of another step only lag behind.
     without_snapshot = set(missing_ranks_by_step[step]).difference(
-        *(parts.whole for parts in locations.values())
+        *(parts.complete_ranks for parts in locations.values())
     )
     ranks = sorted(without_snapshot) or missing_ranks_by_step[step]
     instead = "its start"
@@ -317,15 +325,17 @@ def _name_ranks(ranks: list[int]) -> str:
 class _PartLocations:
     """Which nodes and ranks hold the parts of one step."""
 
-    whole: set[int] = field(default_factory=set)  # ranks with a complete snapshot
-    unverified: bool = False  # some of these
-    repairable: set[int] = field(default_factory=set)  # ranks that have their own part
+    complete_ranks: set[int] = field(default_factory=set)  # ranks with a complete snapshot
+    has_unverified: bool = False  # some of these
+    ranks_with_own_part: set[int] = field(default_factory=set)  # ranks that have their own part
     # By rank: other sources of its own part.
-    own: dict[int, list[LocalStateSource]] = field(default_factory=lambda: defaultdict(list))
+    own_sources: dict[int, list[LocalStateSource]] = field(
+        default_factory=lambda: defaultdict(list)
+    )
     # Local rank -> node -> rank of its snapshot.
-    shared: dict[int, dict[int, int]] = field(default_factory=lambda: defaultdict(dict))
+    shared_sources: dict[int, dict[int, int]] = field(default_factory=lambda: defaultdict(dict))
     # By rank: one node with its own part.
-    places: dict[int, PeerAddress] = field(default_factory=dict)
+    port_by_rank: dict[int, PeerAddress] = field(default_factory=dict)
     parity: list[ParityCoverage] = field(default_factory=list)
 
 
@@ -352,23 +362,25 @@ def _locate_parts(
                 continue  # its node was away during the rollback
             parts = locations[snapshot.step, group.spec.world_size]
             if not snapshot.verified:
-                parts.unverified = True
+                parts.has_unverified = True
             if snapshot.valid:
-                parts.whole.add(snapshot.rank)
+                parts.complete_ranks.add(snapshot.rank)
             if snapshot.own_valid:
-                parts.repairable.add(snapshot.rank)
-                parts.places[snapshot.rank] = agent.status.inbox
+                parts.ranks_with_own_part.add(snapshot.rank)
+                parts.port_by_rank[snapshot.rank] = agent.status.inbox
             if snapshot.shared_valid:
-                parts.shared[snapshot.rank % per_node][agent.index] = snapshot.rank
+                parts.shared_sources[snapshot.rank % per_node][agent.index] = snapshot.rank
     # Copies and parity, which leaving nodes offer too.
     statuses = [agent.status for agent in list_state_holders(group, observation) if agent.status]
     for status in statuses:
         for copy in status.copies:
             parts = locations[copy.step, copy.world_size]
-            parts.own[copy.rank].append(SnapshotHolder(status.index, copy.rank, status.inbox))
+            parts.own_sources[copy.rank].append(
+                SnapshotHolder(status.index, copy.rank, status.inbox)
+            )
             if copy.whole:
-                parts.shared[copy.rank % per_node].setdefault(status.index, copy.rank)
-            parts.places.setdefault(copy.rank, status.inbox)
+                parts.shared_sources[copy.rank % per_node].setdefault(status.index, copy.rank)
+            parts.port_by_rank.setdefault(copy.rank, status.inbox)
         for parity in status.parity:
             locations[parity.step, parity.world_size].parity += [
                 (status.inbox, ranks) for ranks in parity.covers
@@ -376,7 +388,7 @@ def _locate_parts(
     usable = {
         (step, world_size): parts
         for (step, world_size), parts in locations.items()
-        if not group.replicas.bars(step)  # it may mix replicas that differ
+        if not group.replicas.forbids_step(step)  # it may mix replicas that differ
     }
     return defaultdict(_PartLocations, usable)
 
@@ -384,17 +396,20 @@ def _locate_parts(
 def _find_missing_ranks(group: Group, parts: _PartLocations, world_size: int) -> list[int]:
     """Return the ranks whose snapshot cannot be completed from any node."""
     per_node = group.spec.resources.processes_per_node
-    incomplete = [rank for rank in range(world_size) if rank not in parts.whole]
+    incomplete = [rank for rank in range(world_size) if rank not in parts.complete_ranks]
     without_own_part = {
-        rank for rank in incomplete if rank not in parts.repairable and rank not in parts.own
+        rank
+        for rank in incomplete
+        if rank not in parts.ranks_with_own_part and rank not in parts.own_sources
     }
-    rebuildable = plan_rebuilds(parts.parity, parts.places, without_own_part)
+    rebuildable = plan_rebuilds(parts.parity, parts.port_by_rank, without_own_part)
     without_own_part.difference_update(rebuildable)
     needs_shared_part = not group.spec.roles  # ranks with roles share no state
     return [
         rank
         for rank in incomplete
-        if rank in without_own_part or (needs_shared_part and rank % per_node not in parts.shared)
+        if rank in without_own_part
+        or (needs_shared_part and rank % per_node not in parts.shared_sources)
     ]
 
 
@@ -421,7 +436,7 @@ def skip_damaged(group: Group, now: float, damaged: CatalogEntry) -> Group:
         EventReason.STATE_UNUSABLE,
         f"the checkpoint of step {damaged.step} at {damaged.url} cannot be used: {damaged.problem}",
     )
-    group = group.checked(now, damaged.url, str(damaged.problem))
+    group = group.with_check_result(now, damaged.url, str(damaged.problem))
     return group.with_stored(excluded=(*group.stored.excluded, damaged))
 
 

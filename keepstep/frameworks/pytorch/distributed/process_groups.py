@@ -42,7 +42,7 @@ def watch_collectives(world_size: int) -> None:
         os.environ.setdefault("TORCH_NCCL_TRACE_BUFFER_SIZE", "2000")
     # Only this shows that a GPU has reached a collective. With a single queue, its events keep
     # collectives from overlapping with kernels.
-    if not any(os.environ.get(vendor.queues) == "1" for vendor in VENDORS):
+    if not any(os.environ.get(vendor.hardware_queues_variable) == "1" for vendor in VENDORS):
         os.environ.setdefault("TORCH_NCCL_ENABLE_TIMING", "1")  # each new group reads it
     answer_questions(Path(shm), int(os.environ["KEEPSTEP_RANK"]))
 

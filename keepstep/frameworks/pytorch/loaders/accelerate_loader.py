@@ -10,7 +10,7 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from keepstep.dataloading.base import LoaderPosition, has_length
-from keepstep.dataloading.batch_tracker import EARLY, BatchTracker
+from keepstep.dataloading.batch_tracker import READ_BEFORE_RESTORE_WARNING, BatchTracker
 from keepstep.dataloading.sample_order import check_order
 from keepstep.dataloading.sources import DISPATCHER
 from keepstep.frameworks.pytorch.loaders.replay import (
@@ -42,8 +42,8 @@ class PreparedPosition(LoaderPosition):
         self._loader = loader
         self._original_iter = _patch_loader_class(type(loader))
         self._position = DataPosition(run, checks_order=False)
-        self.feed = BatchTracker(lambda _: None)  # ``BatchTrackerGroup`` sets its ``warn``
-        self.feed.order_warning = check_order(loader.base_dataloader)
+        self.tracker = BatchTracker(lambda _: None)  # ``BatchTrackerGroup`` sets its ``warn``
+        self.tracker.order_warning = check_order(loader.base_dataloader)
         # The state after each batch that a prefetcher may still hold.
         self._state_by_batch: dict[int, dict[str, Any]] = {}
         self._loaded_state: dict[str, Any] | None = None  # until the next pass has begun
@@ -67,7 +67,7 @@ class PreparedPosition(LoaderPosition):
         It stands in for the loader's ``__iter__``, and remembers the states that snapshots may
         need.
         """
-        tracker = self.feed
+        tracker = self.tracker
         position = self._position
         self._state_by_batch[tracker.handed_out] = self._current_state()
         if not self._loaded_state:
@@ -104,7 +104,7 @@ class PreparedPosition(LoaderPosition):
         is_inside_epoch = self._position.taken or self._has_native_state
         return self._is_last_batch or not is_inside_epoch
 
-    def has_common_ends(self, world_size: int) -> bool:
+    def has_common_epoch_ends(self, world_size: int) -> bool:
         return (
             world_size == 1
             or isinstance_by_name(self._loader, DISPATCHER)
@@ -113,8 +113,8 @@ class PreparedPosition(LoaderPosition):
 
     def _lagging_state(self) -> dict[str, Any] | None:
         """Return the state after training's last batch, or None if the loader is not ahead."""
-        if self.feed.threaded or self.feed.used() < self.feed.handed_out:
-            return self._state_by_batch.get(self.feed.used())
+        if self.tracker.is_threaded or self.tracker.used() < self.tracker.handed_out:
+            return self._state_by_batch.get(self.tracker.used())
         return None
 
     def _current_state(self) -> dict[str, Any]:
@@ -129,7 +129,7 @@ class PreparedPosition(LoaderPosition):
 
     def state_dict(self) -> dict[str, Any]:
         if self._was_read_before_restore:
-            self.feed.warn(EARLY)
+            self.tracker.warn(READ_BEFORE_RESTORE_WARNING)
         return dict(self._lagging_state() or self._current_state())
 
     def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -24,7 +24,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 from keepstep.dataloading.sample_order import check_order
-from keepstep.dataloading.sources import DISPATCHER, LOADER, PREPARED
+from keepstep.dataloading.sources import ACCELERATE_LOADERS, DISPATCHER, LOADER
 from keepstep.frameworks.pytorch.device import CPU, device_random_state, set_device_random_state
 from keepstep.frameworks.pytorch.loaders.seeker import (
     LoaderSeeker,
@@ -360,7 +360,7 @@ def _is_known_wrapper(loader: Any) -> bool:
     ):
         return False
     return (
-        _iterates_as(loader, *PREPARED)
+        _iterates_as(loader, *ACCELERATE_LOADERS)
         and PREPARED_LOADER.fits(DataLoaderAdapter=loader)
         and not loader.skip_batches
     )

@@ -19,7 +19,7 @@ from torch.utils.data import DataLoader, IterableDataset, get_worker_info
 
 from keepstep.common.progress import PROGRESS
 from keepstep.dataloading.random_draws import global_generator_states, has_drawn
-from keepstep.dataloading.sources import LOADER, PREPARED, STREAM, holds_inexact_stream
+from keepstep.dataloading.sources import ACCELERATE_LOADERS, LOADER, STREAM, holds_inexact_stream
 from keepstep.dataloading.streams import ExactStream, can_seek, starts_over
 from keepstep.patches.data import SKIP_BATCHES
 from keepstep.state.arrays import isinstance_by_name
@@ -53,7 +53,7 @@ def has_position(loader: DataLoader[Any]) -> bool:
 
 def find_persistent_dataset(loader: Any) -> Any:
     """Return a StatefulDataLoader's dataset if its state may carry over between epochs, or None."""
-    if isinstance_by_name(loader, *PREPARED):
+    if isinstance_by_name(loader, *ACCELERATE_LOADERS):
         loader = getattr(loader, "base_dataloader", loader)
     has_state_in_this_process = (
         isinstance_by_name(loader, LOADER)

@@ -16,7 +16,11 @@ from torch.distributed.tensor import DTensor
 
 from keepstep.frameworks.pytorch.state.sharded import list_parameters
 from keepstep.frameworks.pytorch.state.unsharded import is_sharded_over_all
-from keepstep.frameworks.pytorch.wrappers import find_ddp_modules, is_engine, unwrap_compiled
+from keepstep.frameworks.pytorch.wrappers import (
+    find_ddp_modules,
+    is_deepspeed_engine,
+    unwrap_compiled,
+)
 from keepstep.state.arrays import isinstance_by_name
 
 
@@ -26,7 +30,7 @@ def is_data_parallel(parts: dict[str, Any]) -> bool:
     replica_counts += [
         part.dp_world_size
         for part in map(unwrap_compiled, parts.values())
-        if is_engine(part) and not part.has_moe_layers
+        if is_deepspeed_engine(part) and not part.has_moe_layers
     ]
     return dist.get_world_size() in (1, *replica_counts) or is_sharded_over_all(parts)
 

@@ -29,7 +29,7 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
-from keepstep.dataloading.sources import PREPARED
+from keepstep.dataloading.sources import ACCELERATE_LOADERS
 from keepstep.frameworks.pytorch.state.deepspeed import has_open_window
 from keepstep.frameworks.pytorch.state.sharded import (
     fit_layout,
@@ -39,10 +39,10 @@ from keepstep.frameworks.pytorch.state.sharded import (
 )
 from keepstep.frameworks.pytorch.state.unsharded import find_unreduced_params
 from keepstep.frameworks.pytorch.wrappers import (
-    ACCELERATED,
+    ACCELERATE_OPTIMIZER,
     find_ddp_modules,
     find_grad_scaler,
-    is_engine,
+    is_deepspeed_engine,
     unwrap_compiled,
 )
 from keepstep.patches.pytorch import SKIPPED_UPDATES
@@ -79,7 +79,8 @@ class AccumulationTracker:
         self._names_that_may_hide_gradients = [
             name
             for name, part in parts.items()
-            if isinstance_by_name(part, ACCELERATED, *PREPARED) or is_engine(unwrap_compiled(part))
+            if isinstance_by_name(part, ACCELERATE_OPTIMIZER, *ACCELERATE_LOADERS)
+            or is_deepspeed_engine(unwrap_compiled(part))
         ]
         modules = (
             module
@@ -135,9 +136,8 @@ class AccumulationTracker:
         self._update_counts.clear()
         self._skipped_optimizer_ids = set()
         for i, scaler in enumerate(self._scalers):
-            if (
-                scaler._per_optimizer_states is not self._scaler_states[i]
-            ):  # ``update`` creates a new dict
+            # ``update`` creates a new dict.
+            if scaler._per_optimizer_states is not self._scaler_states[i]:
                 self._skipped_optimizer_ids |= {
                     optimizer_id
                     for optimizer_id, state in self._scaler_states[i].items()
@@ -145,7 +145,7 @@ class AccumulationTracker:
                 }
                 self._scaler_states[i] = scaler._per_optimizer_states
 
-    def is_hidden(self, parts: dict[str, Any]) -> bool:
+    def has_hidden_gradients(self, parts: dict[str, Any]) -> bool:
         """Return whether the last step has left a window open that ``state`` cannot save.
 
         All ranks get the same answer.
@@ -154,7 +154,7 @@ class AccumulationTracker:
             return True
         for name in self._names_that_may_hide_gradients:
             part = unwrap_compiled(parts[name])
-            if is_engine(part):
+            if is_deepspeed_engine(part):
                 is_accumulating = has_open_window(part)
             else:  # it is from accelerate
                 is_accumulating = not part.gradient_state.sync_gradients
@@ -209,7 +209,9 @@ class AccumulationTracker:
         if id(optimizer) in self._updated_in_last_step:
             return
         wrapper: Any = optimizer
-        inner = wrapper.optimizer if isinstance_by_name(optimizer, ACCELERATED) else optimizer
+        inner = (
+            wrapper.optimizer if isinstance_by_name(optimizer, ACCELERATE_OPTIMIZER) else optimizer
+        )
         if id(inner) in self._skipped_optimizer_ids:
             return
         # Another optimizer may have updated the same parameters, such as one that this one wraps.

@@ -22,12 +22,12 @@ from keepstep.frameworks.pytorch.wrappers import find_ddp_modules
 class BucketOrder:
     """The order for one DDP module, as indices of its trainable parameters.
 
-    ``known`` is None until the first pass.
+    ``indices`` is None until the first pass.
     """
 
     def __init__(self, ddp: DistributedDataParallel) -> None:
         self.ddp = ddp
-        self.known: torch.Tensor | None = None
+        self.indices: torch.Tensor | None = None
         self._recorded: dict[int, None] = {}  # an ordered set of the indices seen so far
         self._handles = [
             param.register_post_accumulate_grad_hook(self._make_recording_hook(i))
@@ -42,12 +42,12 @@ class BucketOrder:
         return record
 
     def step_finished(self) -> None:
-        if self.known is None and self._recorded:
+        if self.indices is None and self._recorded:
             self.set_order(torch.tensor(list(self._recorded), dtype=torch.int32))
 
     def set_order(self, order: torch.Tensor) -> None:
         """Set the order and stop recording."""
-        self.known = order
+        self.indices = order
         for handle in self._handles:
             handle.remove()
         self._handles = []

@@ -20,7 +20,11 @@ import torch.distributed as dist
 from keepstep.frameworks.pytorch.state.flat_params import find_changed_copy
 from keepstep.frameworks.pytorch.state.placement import DevicePlacement, restore_placement
 from keepstep.frameworks.pytorch.state.sharded import list_parameters, match_strides
-from keepstep.frameworks.pytorch.wrappers import ACCELERATED, is_engine, unwrap_compiled
+from keepstep.frameworks.pytorch.wrappers import (
+    ACCELERATE_OPTIMIZER,
+    is_deepspeed_engine,
+    unwrap_compiled,
+)
 from keepstep.patches.deepspeed import ENGINE_STATE
 from keepstep.state.arrays import isinstance_by_name
 from keepstep.state.in_place import write_in_place
@@ -75,7 +79,7 @@ def is_replicated(engine: Any) -> bool:
 def find_engine_state(part: Any) -> DeepSpeedState | None:
     """Return the state of an engine that trains; None for any other part. Raises StateError."""
     engine = unwrap_compiled(part)
-    if not is_engine(engine):
+    if not is_deepspeed_engine(engine):
         return None
     ENGINE_STATE.check(DeepSpeedEngine=engine)
     return None if engine.basic_optimizer is None else DeepSpeedState(engine)
@@ -86,7 +90,7 @@ def is_saved_by(engines: Mapping[str, DeepSpeedState], part: Any) -> bool:
 
     Raises StateError if its engine is missing.
     """
-    inner = part.optimizer if isinstance_by_name(part, ACCELERATED) else part
+    inner = part.optimizer if isinstance_by_name(part, ACCELERATE_OPTIMIZER) else part
     if any(inner is each for engine in engines.values() for each in engine.optimizers):
         return True
     # Check a module only if no engine was passed. Otherwise it may be an earlier stage's model.
@@ -183,7 +187,7 @@ class DeepSpeedState:
         """Return what must stay the same for the flat partitions to keep their meaning."""
         names = {id(param): name for name, param in self.module.named_parameters()}
         attribute = PARAMETER_GROUP_ATTRIBUTES.get(type(self._wrapper).__name__, "fp16_groups")
-        groups = getattr(self._wrapper, attribute, None) or [self.list_updated()]
+        groups = getattr(self._wrapper, attribute, None) or [self.list_updated_tensors()]
         order = (
             [[names.get(id(param)) for param in group] for group in groups],
             getattr(self._wrapper, "round_robin_bit16_offsets", None),
@@ -194,7 +198,7 @@ class DeepSpeedState:
             "checksum of the trained parameters and their order": zlib.crc32(repr(order).encode()),
         }
 
-    def list_updated(self) -> list[torch.Tensor]:
+    def list_updated_tensors(self) -> list[torch.Tensor]:
         """Return the tensors that the optimizer updates.
 
         In ZeRO 3 we take them from the wrapper, because the optimizer's groups are empty between
@@ -206,13 +210,13 @@ class DeepSpeedState:
 
     def _get_masters_and_moments(self) -> dict[str, Any]:
         """Return the live master weights, and each base optimizer's state for each of them."""
-        updated = self.list_updated()
+        updated = self.list_updated_tensors()
         moments = [
             [dict(base.state.get(each, {})) for each in updated] for base in self._base_optimizers
         ]
         return {"masters": [] if self._wrapper is None else list(updated), "moments": moments}
 
-    def steady(self) -> list[torch.Tensor]:
+    def list_steady_tensors(self) -> list[torch.Tensor]:
         """Return the master weights and the moments, which only an update changes."""
         live = self._get_masters_and_moments()
         tensors = list(live["masters"])
@@ -301,7 +305,9 @@ class DeepSpeedState:
         for optimizer, parameter_states, saved_groups in zip(
             self._base_optimizers, state["moments"], state["groups"], strict=True
         ):
-            for param, parameter_state in zip(self.list_updated(), parameter_states, strict=True):
+            for param, parameter_state in zip(
+                self.list_updated_tensors(), parameter_states, strict=True
+            ):
                 optimizer.state[param] = {
                     key: _move_to_parameter(param, value) for key, value in parameter_state.items()
                 }

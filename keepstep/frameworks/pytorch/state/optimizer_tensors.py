@@ -18,7 +18,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim.optimizer import Optimizer
 
 from keepstep.frameworks.pytorch.state.sharded import is_zero_optimizer
-from keepstep.frameworks.pytorch.state.tensor_subclasses import PLAIN
+from keepstep.frameworks.pytorch.state.tensor_subclasses import PLAIN_TENSOR_TYPES
 from keepstep.frameworks.pytorch.state.unsharded import fsdp_groups
 from keepstep.snapshot.async_copy.mutation_guard import OptimizerTensors
 from keepstep.state.arrays import inner_tensors
@@ -83,7 +83,7 @@ def _unwrap_tensors(values: list[Any]) -> tuple[list[Any], list[torch.Tensor]]:
     """
     # Try the usual case first, because it is fast.
     tensors = [value._local_tensor if type(value) is DTensor else value for value in values]
-    are_all_plain = PLAIN.issuperset(map(type, tensors))
+    are_all_plain = PLAIN_TENSOR_TYPES.issuperset(map(type, tensors))
     if are_all_plain and {tensor.layout for tensor in tensors} == {torch.strided}:
         return values, tensors
     pairs = [
@@ -97,7 +97,7 @@ def _unwrap_tensors(values: list[Any]) -> tuple[list[Any], list[torch.Tensor]]:
 
 def _list_plain_tensors(value: Any) -> list[torch.Tensor]:
     """Return a plain tensor itself, or those that a tensor subclass wraps. Else return nothing."""
-    if type(value) in PLAIN:
+    if type(value) in PLAIN_TENSOR_TYPES:
         return [value]
     if not isinstance(value, torch.Tensor) or is_lazy(value):
         return []
@@ -113,7 +113,9 @@ def _find_aliased(tensors: list[torch.Tensor], parts: dict[str, Any]) -> frozens
     """
     known_users: list[Any] = [*tensors, *_padded_shards(parts)]
     # A view's base is harmless, because the two share their version counter.
-    known_users += [tensor._base for tensor in known_users if type(tensor._base) in PLAIN]
+    known_users += [
+        tensor._base for tensor in known_users if type(tensor._base) in PLAIN_TENSOR_TYPES
+    ]
     # ``_cdata`` is the address of the C++ object, so each tensor counts once.
     storage_by_user = {tensor._cdata: tensor.untyped_storage()._cdata for tensor in known_users}
     known_user_counts = Counter(storage_by_user.values())

@@ -107,7 +107,7 @@ def _restore_value(
         isinstance(saved, SavedArray) and saved.spec.kind == "torch" and not saved.shape
     )
     if live is None and is_scalar_tensor:
-        return reads.new(saved)
+        return reads.read_into_new(saved)
     value = fit_layout(path, saved, param)
     if live is not None and write_in_place(live, value):
         return live

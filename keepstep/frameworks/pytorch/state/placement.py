@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor
 
 from keepstep.frameworks.pytorch.device import CPU
 from keepstep.frameworks.pytorch.state.sharded import fit_layout, tensor_to_node
-from keepstep.frameworks.pytorch.state.tensor_subclasses import PLAIN
+from keepstep.frameworks.pytorch.state.tensor_subclasses import PLAIN_TENSOR_TYPES
 from keepstep.state.in_place import TreePath, format_path, iter_leaves, leaf_at, write_in_place
 from keepstep.state.saved_arrays import ReadBatch, SavedArray, load_tree
 from keepstep.state.shards import is_subclass_node
@@ -35,7 +35,7 @@ def record_placement(tree: Any, device: torch.device) -> tuple[Any, DevicePlacem
             if tensor.device.type == device.type:
                 offset = tensor.device.index - device.index
                 placement.setdefault(offset, []).append(format_path(path))
-    if not PLAIN.issuperset(type(tensor) for _, tensor in tensors):
+    if not PLAIN_TENSOR_TYPES.issuperset(type(tensor) for _, tensor in tensors):
         # Make no node of a DTensor, because a restore would lack its mesh.
         tree = _map_tree(
             tree, lambda _, leaf: leaf if isinstance(leaf, DTensor) else tensor_to_node(leaf)
@@ -89,7 +89,7 @@ def _place_array(
             reads.add(value, live)
             return live
         if value.spec.kind == "torch" and not isinstance(live, torch.Tensor):
-            return reads.new(value, device)
+            return reads.read_into_new(value, device)
         loaded = load_tree(value)
         if not isinstance(loaded, torch.Tensor):  # such as a NumPy array
             return loaded

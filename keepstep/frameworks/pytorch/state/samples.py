@@ -93,7 +93,7 @@ def choose_from_engine(engine: DeepSpeedState) -> LeafSelector:
     def select(part: Any) -> SelectedLeaves:
         _, basic_optimizer, *_ = engine.optimizers
         yield from _select_rates(basic_optimizer.param_groups)
-        weights = dict(enumerate(engine.list_updated()))
+        weights = dict(enumerate(engine.list_updated_tensors()))
         for index, kind in choose_arrays(weights, ReadingKind.WEIGHT, MAJOR_ARRAYS).items():
             yield f"/master weights {index}", kind, weights[index]
 

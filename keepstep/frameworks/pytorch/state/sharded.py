@@ -20,7 +20,7 @@ from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.nn.parameter import is_lazy
 
 from keepstep.frameworks.pytorch.state.tensor_subclasses import (
-    PLAIN,
+    PLAIN_TENSOR_TYPES,
     allow_settings,
     flatten_subclass,
     unflatten_subclass,
@@ -69,13 +69,13 @@ def list_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
 
 def tensor_to_node(value: Any) -> Any:
     """Convert a DTensor or another tensor subclass to a node. Return anything else unchanged."""
-    if type(value) in PLAIN or not isinstance(value, torch.Tensor):
+    if type(value) in PLAIN_TENSOR_TYPES or not isinstance(value, torch.Tensor):
         return value
     if not isinstance(value, DTensor):
         return flatten_subclass(value, whole=value, convert=lambda inner: inner)
     local = value._local_tensor
     shape, placement_names, offset = _describe_layout(*_get_layout(value))
-    if type(local) in PLAIN:
+    if type(local) in PLAIN_TENSOR_TYPES:
         return make_sharded_node(shape, placement_names, offset, local)
 
     # The local shard is itself a subclass, so each tensor inside it becomes a sharded node.
@@ -148,11 +148,11 @@ def _pack_lazily(
     ``values`` are the tree's leaves, and ``convert`` builds the tree with nodes. ``keys`` identify
     its structure. Without them, or with subclasses other than DTensor, we must convert at once.
     """
-    other_types = set(map(type, values)) - PLAIN
+    other_types = set(map(type, values)) - PLAIN_TENSOR_TYPES
     if not any(issubclass(kind, torch.Tensor) for kind in other_types):
         return tree
     local_values = [value._local_tensor if type(value) is DTensor else value for value in values]
-    if keys is None or not PLAIN.issuperset(map(type, local_values)):
+    if keys is None or not PLAIN_TENSOR_TYPES.issuperset(map(type, local_values)):
         return convert()
     layouts = [_get_layout(value) if type(value) is DTensor else None for value in values]
     return PackedArrays(local_values, (keys, layouts), convert)
@@ -224,7 +224,7 @@ def allocate_tensor(value: Any, param: torch.Tensor, upload: bool) -> torch.Tens
     is_saved_tensor = isinstance(piece, SavedArray) and piece.spec.kind == "torch"
     if is_lazy(param) or not is_saved_tensor or not shape or tuple(shape) != param.shape:
         return None
-    if type(param) in PLAIN:
+    if type(param) in PLAIN_TENSOR_TYPES:
         # torch casts a tensor of another type, which would make a second one on the device.
         device = param.device if upload and piece.dtype == param.dtype else "cpu"
         return torch.empty_like(param, dtype=piece.dtype, device=device)
@@ -274,7 +274,7 @@ def match_strides(param: torch.Tensor, value: Any) -> Any:
     """
     if (
         type(value) is not torch.Tensor
-        or type(param) not in PLAIN
+        or type(param) not in PLAIN_TENSOR_TYPES
         or value.shape != param.shape
         or param.is_contiguous()
     ):

@@ -34,7 +34,7 @@ from keepstep.state.saved_arrays import load_tree
 from keepstep.state.shards import SUBCLASS
 from keepstep.state.tree import StateError
 
-PLAIN = frozenset({torch.Tensor, torch.nn.Parameter})
+PLAIN_TENSOR_TYPES = frozenset({torch.Tensor, torch.nn.Parameter})
 
 
 def flatten_subclass(

@@ -114,7 +114,7 @@ class SqlExperiments:
             query = query.where(MEMBERS.c.status == status.value)
         return self._read_members(query.order_by(MEMBERS.c.number).limit(limit), with_jobs=True)
 
-    def everyone(self, set_id: str) -> list[ExperimentMember]:
+    def list_all_members(self, set_id: str) -> list[ExperimentMember]:
         """Return all members. One that was cancelled while it rested at a rung counts as failed."""
         cancelled = select(JOBS.c.id).filter_by(member_of=set_id, state=JobState.CANCELLED.value)
         cancelled_ids = {job_id for (job_id,) in self._read_rows(cancelled)}
@@ -180,7 +180,7 @@ class SqlExperiments:
                     .where(JOBS.c.id == job_id)
                     .values(stop_at=stop_at, version=JOBS.c.version + 1)
                 )
-            if decision.cancels:
+            if decision.cancels_members:
                 _cancel_members(connection, job)
             if decision.findings is not None:
                 connection.execute(

@@ -33,7 +33,7 @@ from orchestrator.adapters.db.rows import encode_row, escape_column
 from orchestrator.adapters.db.statements import upsert
 from orchestrator.adapters.db.tables import ATTEMPTS, INCIDENTS, JOBS, LABELS, PAST_LABELS, PERIODS
 from orchestrator.core.actions import JobUpdate
-from orchestrator.core.ledger.booking import HOLDING, book_late_timesheet
+from orchestrator.core.ledger.booking import BILLED_STATES, book_late_timesheet
 from orchestrator.core.ledger.totals import LedgerEntry, LedgerQuery
 from orchestrator.core.model.entities import Attempt, Job
 from orchestrator.core.model.periods import (
@@ -133,7 +133,7 @@ class SqlLedger:
             JOBS, ATTEMPTS, (ATTEMPTS.c.job_id == JOBS.c.id) & (ATTEMPTS.c.number == JOBS.c.attempt)
         )
         query = query.where(
-            JOBS.c.state.in_([*map(str, ACTIVE)]), ATTEMPTS.c.state.in_([*map(str, HOLDING)])
+            JOBS.c.state.in_([*map(str, ACTIVE)]), ATTEMPTS.c.state.in_([*map(str, BILLED_STATES)])
         )
         query = query.where(
             JOBS.c.id.in_(ids) | JOBS.c.member_of.in_(ids) | JOBS.c.project.in_(projects)

@@ -158,7 +158,7 @@ class SqlOutbox:
         with write_transaction(self._engine) as connection:
             connection.execute(delete(TARGETS).where(TARGETS.c.name == escape_column(name)))
 
-    def save_setting(self, target: NotificationReceiver | None, fence: int) -> None:
+    def save_setting_target(self, target: NotificationReceiver | None, fence: int) -> None:
         """Add or (None) remove the target that stands for the setting."""
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)

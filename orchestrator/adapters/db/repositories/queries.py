@@ -79,7 +79,7 @@ class JobQueries:
     def __init__(self, engine: Engine, principal: Principal) -> None:
         self._engine = engine
         self.principal = principal
-        projects = principal.reach(Permission.VIEW)
+        projects = principal.list_permitted_projects(Permission.VIEW)
         self._visible = () if projects is None else (JOBS.c.project.in_(sorted(projects)),)
 
     @property
@@ -131,7 +131,7 @@ class JobQueries:
         self.principal.require(job.project)
         return job
 
-    def active(self, name: str) -> list[str]:
+    def list_active_ids(self, name: str) -> list[str]:
         """Return the ids of active jobs with this name, newest first, at most 20."""
         if escape_column(name) != name:  # no name has characters that a database rejects
             return []

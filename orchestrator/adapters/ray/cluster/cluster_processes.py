@@ -20,7 +20,7 @@ from workers.system.processes import CLUSTER_MARK, read_variable
 GUARD_MARK = "KEEPSTEP_PORT_GUARD"  # set on the process that holds the guards of the server's port
 KILL_INTERVAL_S = 0.1
 # Process name: end of an argument that only the head's process has.
-HEAD = {"gcs_server": "", "raylet": "/sockets/raylet"}
+HEAD_PROCESSES = {"gcs_server": "", "raylet": "/sockets/raylet"}
 
 
 def find_head(cluster: ClusterRecord) -> dict[str, psutil.Process]:
@@ -31,7 +31,7 @@ def find_head(cluster: ClusterRecord) -> dict[str, psutil.Process]:
     head_processes = {}
     for process in list_own_processes(cluster):
         command = read_command_line(process)
-        for name, argument_suffix in HEAD.items():
+        for name, argument_suffix in HEAD_PROCESSES.items():
             if (
                 command
                 and command[0].endswith(f"/{name}")

@@ -32,7 +32,7 @@ import psutil
 from keepstep.client.errors import SettingsError
 from orchestrator.adapters.ray.cluster.cluster_network import choose_network, resolve_host
 from orchestrator.adapters.ray.cluster.cluster_processes import (
-    HEAD,
+    HEAD_PROCESSES,
     find_head,
     find_raylets,
     hold_guards,
@@ -176,7 +176,7 @@ def find_cluster(state_dir: Path) -> ClusterRecord | None:
     cluster = load_cluster(state_dir)
     if cluster is None or not cluster.address:
         return None
-    is_head_complete = len(find_head(cluster)) == len(HEAD)
+    is_head_complete = len(find_head(cluster)) == len(HEAD_PROCESSES)
     return cluster if is_head_complete else None
 
 
@@ -288,7 +288,8 @@ class EmbeddedCluster:
     def gone(self) -> str | None:
         """Return a sentence if a process of the cluster's head has ended, else None."""
         missing = sorted(
-            HEAD.keys() - {name for name, process in self._head.items() if is_running(process)}
+            HEAD_PROCESSES.keys()
+            - {name for name, process in self._head.items() if is_running(process)}
         )
         return f"the processes of its head have ended ({', '.join(missing)})" if missing else None
 

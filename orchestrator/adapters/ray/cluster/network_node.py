@@ -130,7 +130,10 @@ def run_ray_node(
     if not dead_processes:
         if runs_jobs:
             park_snapshots(
-                parking, drain.saved, lambda: time.monotonic() < drain.deadline + PARKING_S, say
+                parking,
+                drain.saved_groups,
+                lambda: time.monotonic() < drain.deadline + PARKING_S,
+                say,
             )
         return
     # A reboot may come while this node waits for its head, and then no drain runs.

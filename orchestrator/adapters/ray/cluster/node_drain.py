@@ -154,11 +154,11 @@ def unpark_snapshots(parking: SnapshotParking, say: Callable[[str], None]) -> It
 class NodeDrain:
     """Announces a node's shutdown, and waits until no job needs the node.
 
-    ``say`` prints a line. ``saved``: the groups whose state is known to be safe.
+    ``say`` prints a line. ``saved_groups``: the groups whose state is known to be safe.
     """
 
     def __init__(self, node: Node, limit_s: float, say: Callable[[str], None]) -> None:
-        self.saved: set[str] = set()
+        self.saved_groups: set[str] = set()
         self._node = node
         self._limit_s = limit_s
         self._say = say
@@ -226,7 +226,9 @@ class NodeDrain:
                 time.sleep(POLL_S)
                 continue
             self._heard_at = time.monotonic()
-            self.saved |= {key for key, is_saved in is_saved_by_ended_group.items() if is_saved}
+            self.saved_groups |= {
+                key for key, is_saved in is_saved_by_ended_group.items() if is_saved
+            }
             self._update_awaited(groups - is_saved_by_ended_group.keys())
             if self._awaited:
                 last_needed_at = self._heard_at

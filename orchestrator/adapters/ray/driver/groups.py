@@ -68,7 +68,7 @@ EXEC_PARAMETERS = {
     "end_exec": ("token",),
 }
 NODE_S = 0.02  # to reserve one more node
-HEAD_START = 16  # agents that the server creates itself
+AGENTS_STARTED_BY_SERVER = 16  # agents that the server creates itself
 CLOSE_S = 15.0
 SWEEP_S = 15.0  # then the call fails; the node continues, and the next call checks again
 KERNEL_S = 30.0  # how long to wait for killed processes that hang in the kernel
@@ -238,7 +238,7 @@ class RayGroups:
         ).remote(*split_arguments(spec, secrets, fence))
         pickled = PickledArgument(spec)
         # Saves time: the coordinator makes missing agents, but its own process must start first.
-        for node in spec.nodes[:HEAD_START]:
+        for node in spec.nodes[:AGENTS_STARTED_BY_SERVER]:
             with contextlib.suppress(NodeGone):
                 make_agent(pickled, node, secrets)
 

@@ -36,12 +36,12 @@ ADDING_CHECK_S = 0.5
 class RefillState(NamedTuple):
     """What ``decide_refill`` remembers about a node.
 
-    ``due_at``: when a node gets its next worker; None while it has one. ``used``: the pids of its
-    workers that have run something.
+    ``due_at``: when a node gets its next worker; None while it has one. ``used_pids``: the pids of
+    its workers that have run something.
     """
 
     due_at: float | None = None
-    used: frozenset[int] = frozenset()
+    used_pids: frozenset[int] = frozenset()
 
 
 def decide_refill(
@@ -56,7 +56,7 @@ def decide_refill(
         return False, RefillState(None, used_pids)
     due_at = before.due_at
     # The worker that we asked for may have come and been taken between two checks.
-    if due_at is None or used_pids - before.used:
+    if due_at is None or used_pids - before.used_pids:
         due_at = now + (REFILL_DELAY_S if has_job else 0)
     if now < due_at:
         return False, RefillState(due_at, used_pids)

@@ -71,11 +71,11 @@ class MonitoredNode:
     runs_jobs: bool = True
     actor: ActorHandle | None = None  # its monitor
     failures: int = 0  # monitors that ended since the last answer
-    asked_at: float | None = None  # of the open poll
+    poll_sent_at: float | None = None  # of the open poll
     error: str | None = None  # with which it failed
     next_poll_at: float = 0.0
     silent_since: float | None = None  # the first poll that got no answer, across restarts
-    number: int = -1  # of the newest answer; -1 until this monitor has answered
+    answer_number: int = -1  # of the newest answer; -1 until this monitor has answered
     report: HealthReport | None = None
     clock_offset_s: float | None = None
     listed_at: float = field(default_factory=time.time)  # Unix seconds
@@ -270,7 +270,7 @@ class RayMonitors:
                     "or is the head of a local cluster"
                 )
             with self._lock:
-                have_all_answered = all(node.number >= 0 for node in workers)
+                have_all_answered = all(node.answer_number >= 0 for node in workers)
                 if workers and have_all_answered:
                     return [(node, node.actor) for node in workers]
                 for node in workers:
@@ -311,7 +311,7 @@ class RayMonitors:
         for node in nodes:
             self._mark_if_silent(node, settings, now)
             actor = node.actor
-            asked_at = node.asked_at
+            asked_at = node.poll_sent_at
             is_poll_overdue = asked_at is not None and now - asked_at > SILENT_S
             if node.error is not None or is_poll_overdue:
                 _log.warning(
@@ -407,7 +407,7 @@ class RayMonitors:
         """Ask a monitor for its report, without waiting for the answer."""
         now = time.monotonic()
         sent_at = time.time()
-        node.asked_at = now
+        node.poll_sent_at = now
         node.next_poll_at = now + settings.config.poll_seconds
         node.silent_since = node.silent_since or now
         offset_s = node.clock_offset_s
@@ -434,13 +434,13 @@ class RayMonitors:
         node.clock_offset_s = min_clock_offset(sent_at, call.result().node_time, time.time())
         node.failures = 0
         node.silent_since = None
-        node.asked_at = None
+        node.poll_sent_at = None
 
     def _accept_answer(self, node: MonitoredNode, actor: ActorHandle, answer: Answer) -> None:
         with self._lock:
             # An earlier poll must not undo a clear.
-            if node.actor is actor and answer.number > node.number:
-                node.number = answer.number
+            if node.actor is actor and answer.number > node.answer_number:
+                node.answer_number = answer.number
                 node.report = answer.report
 
     def _end_monitor(self, node: MonitoredNode) -> None:
@@ -453,9 +453,9 @@ class RayMonitors:
                 time.monotonic() + RESTART_DELAYS_S[min(node.failures, len(RESTART_DELAYS_S) - 1)]
             )
             node.actor = None
-            node.number = -1
+            node.answer_number = -1
             node.failures += 1
-            node.asked_at = None
+            node.poll_sent_at = None
             node.next_poll_at = 0.0
             node.error = None
         if actor is not None:

@@ -19,7 +19,7 @@ from functools import partial
 from keepstep.common.formatting.units import format_money, format_number
 from keepstep.frameworks.registry import FRAMEWORKS
 from keepstep.schemas import Bar, Findings
-from orchestrator.core.experiments.findings import build_findings, share
+from orchestrator.core.experiments.findings import build_findings, format_share
 from orchestrator.core.experiments.studies import equal_work
 from orchestrator.core.experiments.studies.compare_report import (
     ComparisonRow,
@@ -341,7 +341,8 @@ def _rank_jobs(
             partial(format_money, currency=trials.cluster.currency),
         )
     hours = {
-        key: run.seconds.times(_count_devices(jobs[key].spec) / HOUR) for key, run in runs.items()
+        key: run.seconds.scaled_by(_count_devices(jobs[key].spec) / HOUR)
+        for key, run in runs.items()
     }
     unit = (
         "GPU hours"
@@ -462,7 +463,7 @@ def _write_notes(
     notes = [
         (
             f"{describe_range(study.repeats)} A difference counts if the ranges do not overlap, "
-            f"and it is above {share(NOISE_SHARE)}."
+            f"and it is above {format_share(NOISE_SHARE)}."
         )
     ]
     if study.until is not None:

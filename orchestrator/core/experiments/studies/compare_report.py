@@ -8,7 +8,12 @@ from typing import Any
 
 from keepstep.common.formatting.units import format_money, format_number
 from keepstep.schemas import Chart, Line, Table
-from orchestrator.core.experiments.findings import build_line, build_table, duration, share
+from orchestrator.core.experiments.findings import (
+    build_line,
+    build_table,
+    format_seconds,
+    format_share,
+)
 from orchestrator.core.experiments.studies.equal_work import ComparedJob, describe_target
 from orchestrator.core.experiments.studies.full_run import RunEstimate
 from orchestrator.core.experiments.trials import (
@@ -46,7 +51,7 @@ def collect_figures(
             ]
         )
         if price_per_s is not None:
-            cost_to_target = seconds_to_target.times(price_per_s)
+            cost_to_target = seconds_to_target.scaled_by(price_per_s)
     return {
         "name": job.name,
         "framework": job.spec.framework,
@@ -90,22 +95,22 @@ def build_tables(
     measured: list[list[str | None]] = [
         table_row("framework", "framework", str),
         table_row("global batch", "global_batch", str, missing="unknown"),
-        table_row("time to the first step", "first_step_seconds", duration),
+        table_row("time to the first step", "first_step_seconds", format_seconds),
         table_row("steps per second", "steps_per_second", format_number),
-        table_row("communication", "communication", share, missing="not measured"),
+        table_row("communication", "communication", format_share, missing="not measured"),
         ["recovery from a kill", *map(_format_recovery, rows)],
     ]
     if study.until is not None:
         target = describe_target(study)
         measured += [
             table_row(f"steps to {target}", "steps_to_target", format_number, "not reached"),
-            table_row(f"time to {target}", "seconds_to_target", duration, "not reached"),
+            table_row(f"time to {target}", "seconds_to_target", format_seconds, "not reached"),
         ]
     projected = [
         table_row("hardware", "hardware", str),
         table_row("price per hour", "price_per_hour", in_money),
         table_row("steps", "steps", format_number),
-        table_row("time", "seconds", duration),
+        table_row("time", "seconds", format_seconds),
         table_row("expected failures", "expected_failures", _format_failure_count),
         table_row("cost of nodes", "cost_of_nodes", in_money),
         table_row("cost of failures", "cost_of_failures", in_money),
@@ -121,7 +126,7 @@ def build_tables(
 def _format_recovery(row: ComparisonRow) -> str:
     if row["recovery_failed"]:
         return "failed"
-    return duration(row["recovery_seconds"]) or "not measured"
+    return format_seconds(row["recovery_seconds"]) or "not measured"
 
 
 def draw_curves(trials: dict[str, TrialResult], study: Study) -> list[Chart]:

@@ -246,7 +246,7 @@ class _FingerprintSeries:
 
         expected = read_change(self.expected)
         found = read_change(self.found)
-        return measure_distance(self.entry.path, None, expected, found).total
+        return measure_distance(self.entry.path, None, expected, found).beyond_resolution
 
     def _move_difference(self, run: Mapping[int, ValueFingerprint | None], step: int) -> float:
         """Return how much the move of a step differs from that in the undisturbed run."""

@@ -91,7 +91,9 @@ def estimate_run(
     seconds = [each + lost_s for each in undisturbed_s]
 
     # Trials run without spares, but the full run pays for them.
-    hourly_prices = [run.hourly * (1 + spares / nodes) for run in runs if run.hourly is not None]
+    hourly_prices = [
+        run.hourly_price * (1 + spares / nodes) for run in runs if run.hourly_price is not None
+    ]
     is_priced = len(hourly_prices) == len(runs)
     cost = None
     if is_priced:

@@ -18,8 +18,8 @@ from orchestrator.core.experiments.findings import (
     build_findings,
     build_line,
     build_table,
-    duration,
-    share,
+    format_seconds,
+    format_share,
 )
 from orchestrator.core.experiments.studies import precision, resume
 from orchestrator.core.experiments.studies.full_run import (
@@ -244,7 +244,7 @@ def _find_real_bottleneck(
         return verdict
     text = (
         "Computing limits the speed. "
-        f"Ranks wait for each other in {share(verdict.share)} of each step."
+        f"Ranks wait for each other in {format_share(verdict.share)} of each step."
     )
     return BottleneckVerdict(BottleneckKind.COMPUTE, text, next_step="")
 
@@ -261,7 +261,7 @@ def _check_data(spec: JobSpec, timing: TrialTiming) -> PreflightCheck:
     return _make_check(
         "data loading",
         _grade_value(wait_share),
-        f"Waiting for data takes {share(wait_share)} of each step.",
+        f"Waiting for data takes {format_share(wait_share)} of each step.",
         select_advice(spec).faster_data,
         wait_share,
     )
@@ -322,7 +322,7 @@ def _check_exchange(
     if exchange_s:
         sentences.append(
             f"{format_decimal_bytes(trial.facts.gradient_bytes or 0)} of gradients "
-            f"take {duration(exchange_s)}, and a step {duration(timing.step_s)}."
+            f"take {format_seconds(exchange_s)}, and a step {format_seconds(timing.step_s)}."
         )
     remedy = "Use a faster network, fewer nodes or larger batches, or accumulate gradients."
     if wait_share is not None and exchange_share is not None and exchange_share < wait_share / 4:
@@ -340,7 +340,7 @@ def _check_exchange(
             _check_waiting(trial, max(0.0, unexplained_share)),
         ]
     if wait_share is not None:
-        sentences.append(f"Waiting for other ranks takes {share(wait_share)} of each step.")
+        sentences.append(f"Waiting for other ranks takes {format_share(wait_share)} of each step.")
     graded_share = exchange_share if wait_share is None else wait_share
     if graded_share is None:
         return [
@@ -361,7 +361,7 @@ def _check_exchange(
 def _check_waiting(trial: TrialResult, wait_share: float) -> PreflightCheck:
     figure = (
         "Besides the exchange of gradients, "
-        f"ranks wait for each other in {share(wait_share)} of each step."
+        f"ranks wait for each other in {format_share(wait_share)} of each step."
     )
     remedy = (
         "Give each rank equal work and cores of its own. "
@@ -377,8 +377,8 @@ def _check_latency(spec: JobSpec, timing: TrialTiming, probe: PreflightProbe) ->
     if latency_s is None:
         return PreflightCheck("latency", "unknown", "The latency was not measured.", NO_PROBE)
     figure = (
-        f"The smallest exchange takes {duration(latency_s)}, "
-        f"which is {share(latency_s / timing.step_s)} of a step."
+        f"The smallest exchange takes {format_seconds(latency_s)}, "
+        f"which is {format_share(latency_s / timing.step_s)} of a step."
     )
     remedy = "Keep the nodes close with resources.same_label, or do more work per step."
     return _make_check(
@@ -392,7 +392,7 @@ def _check_interval(
     """Check the time between the job's checkpoints against the cluster's failure rate."""
     settings = trials.spec.checkpoint
     between_failures_s = trials.cluster.seconds_between_failures(trials.spec.resources.nodes)
-    failure_rate = f"Expect a failure every {duration(between_failures_s)}."
+    failure_rate = f"Expect a failure every {format_seconds(between_failures_s)}."
     if trial.checkpoint is None:
         return PreflightCheck(
             "checkpoint interval",
@@ -403,7 +403,9 @@ def _check_interval(
     write_s = trial.checkpoint.write_seconds
     best_s = best_interval(write_s, between_failures_s)
     every_s = checkpoint_interval(trials.spec, timing.step_s, best_s)
-    remedy = f"Set checkpoint.every_steps to auto. The best interval is about {duration(best_s)}."
+    remedy = (
+        f"Set checkpoint.every_steps to auto. The best interval is about {format_seconds(best_s)}."
+    )
     if every_s is None:
         return PreflightCheck(
             "checkpoint interval",
@@ -415,8 +417,8 @@ def _check_interval(
     repeated_share = min(1.0, every_s / 2 / between_failures_s)
     size = format_decimal_bytes(trial.checkpoint.bytes)
     figure = (
-        f"A checkpoint every {duration(every_s)}; writing {size} takes {duration(write_s)}. "
-        f"{failure_rate}"
+        f"A checkpoint every {format_seconds(every_s)}; "
+        f"writing {size} takes {format_seconds(write_s)}. {failure_rate}"
     )
     is_too_often = every_s < 2 * write_s
     verdict = "warning" if is_too_often else _grade_value(repeated_share, warn=0.01, critical=0.05)
@@ -430,7 +432,7 @@ def _check_interval(
         return PreflightCheck(
             "checkpoint interval",
             "warning",
-            f"{figure} Saving takes {share(saving_share)} of each step.",
+            f"{figure} Saving takes {format_share(saving_share)} of each step.",
             remedy,
             every_s,
         )
@@ -536,7 +538,7 @@ def _check_limits(spec: JobSpec, run: RunEstimate | None, currency: str | None) 
     """
     if run is None:
         return PreflightCheck("time and cost", "unknown", "There is no estimate.", NO_LENGTH)
-    figure = f"{run.steps:,} steps take {run.seconds.in_words(duration)}"
+    figure = f"{run.steps:,} steps take {run.seconds.in_words(format_seconds)}"
     if run.cost:
         figure += f" and cost {run.cost.in_words(lambda amount: format_money(amount, currency))}"
         figure += f" on {run.describe_hardware(currency)}."
@@ -545,7 +547,7 @@ def _check_limits(spec: JobSpec, run: RunEstimate | None, currency: str | None) 
     verdict: PreflightVerdict = "ok"
     advice = []
     limits = (
-        ("timeouts.run_hours", spec.timeouts.run_hours, run.seconds.times(1 / HOUR)),
+        ("timeouts.run_hours", spec.timeouts.run_hours, run.seconds.scaled_by(1 / HOUR)),
         ("max_cost", spec.max_cost, run.cost),
     )
     for name, limit, needed in limits:
@@ -555,7 +557,7 @@ def _check_limits(spec: JobSpec, run: RunEstimate | None, currency: str | None) 
     if spec.max_cost is None and run.cost and run.cost.high:
         advice.append(
             f"Set `max_cost: {_advise_limit(run.cost.high):.12g}`, "
-            f"which leaves at least {share(HEADROOM)} to spare."
+            f"which leaves at least {format_share(HEADROOM)} to spare."
         )
     return PreflightCheck(
         "time and cost", verdict, figure, " ".join(advice) or NOTHING, run.seconds.value

@@ -37,7 +37,7 @@ KILL_AGAIN_S = 60.0  # the server may have died between saving a kill and doing 
 
 
 class StudyDefinition(NamedTuple):
-    planned: Callable[[JobSpec, Study], dict[str, JobSpec]]
+    plan_trials: Callable[[JobSpec, Study], dict[str, JobSpec]]
     conclude: Callable[[StudyContext], Findings]
 
 
@@ -50,7 +50,7 @@ KINDS = {
 def plan_study_trials(spec: JobSpec) -> dict[str, JobSpec]:
     """Return the specs of all trials that a study may need, by name. Raises InvalidSpecError."""
     assert spec.study is not None
-    return KINDS[spec.study.kind].planned(spec, spec.study)
+    return KINDS[spec.study.kind].plan_trials(spec, spec.study)
 
 
 def advance_study(

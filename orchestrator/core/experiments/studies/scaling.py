@@ -17,8 +17,8 @@ from orchestrator.core.experiments.findings import (
     build_findings,
     build_line,
     build_table,
-    duration,
-    share,
+    format_seconds,
+    format_share,
 )
 from orchestrator.core.experiments.studies.full_run import (
     METHOD,
@@ -76,7 +76,7 @@ class ScalingPoint:
     def throughput(self) -> MedianRange:
         return MedianRange.of([self.batch / each.step_s for each in self.timings])
 
-    def part(self, name: str) -> float:
+    def node_seconds_per_sample(self, name: str) -> float:
         """Return the node seconds per sample of the part ``name`` of a ``MeanStep``."""
         part_s = float(median(getattr(timing.parts, name) for timing in self.timings))
         return part_s * self.nodes / self.batch
@@ -240,8 +240,8 @@ def _build_row(
     ``run``: its projected full run; None if the length of that is unknown.
     """
     throughput = size.throughput
-    speedup = throughput.times(1 / base.throughput.value)
-    efficiency = speedup.times(base.nodes / size.nodes)
+    speedup = throughput.scaled_by(1 / base.throughput.value)
+    efficiency = speedup.scaled_by(base.nodes / size.nodes)
     ranges = {"throughput": throughput, "speedup": speedup, "efficiency": efficiency}
     return flatten_row(
         {
@@ -273,7 +273,10 @@ def _find_cause(size: ScalingPoint, base: ScalingPoint) -> str:
     }
     cause = max(
         field_by_cause,
-        key=lambda name: size.part(field_by_cause[name]) - base.part(field_by_cause[name]),
+        key=lambda name: (
+            size.node_seconds_per_sample(field_by_cause[name])
+            - base.node_seconds_per_sample(field_by_cause[name])
+        ),
     )
     has_hidden_waits = any(None in (one.communication, one.data_wait) for one in size.timings)
     return "unknown" if cause == "compute" and has_hidden_waits else cause
@@ -283,16 +286,18 @@ def _write_advice(row: dict[str, Any], base: dict[str, Any], currency: str | Non
     """Recommend the size in ``row``, and compare it with the smallest size ``base``."""
     price = "" if row["cost"] is None else f" and costs {format_money(row['cost'], currency)}"
     full_run = (
-        "" if row["seconds"] is None else f": the full run takes {duration(row['seconds'])}{price}"
+        ""
+        if row["seconds"] is None
+        else f": the full run takes {format_seconds(row['seconds'])}{price}"
     )
     text = f"Use {format_quantity(row['nodes'], 'node')}{full_run}."
     if row is base:
         return (
             f"{text} No larger size is clearly faster "
-            f"at an efficiency of {share(GOOD_EFFICIENCY)} or more."
+            f"at an efficiency of {format_share(GOOD_EFFICIENCY)} or more."
         )
     text += f" It trains {format_number(row['speedup'])} times as fast as {base['nodes']}"
-    return f"{text}, at an efficiency of {share(row['efficiency'])}."
+    return f"{text}, at an efficiency of {format_share(row['efficiency'])}."
 
 
 def _note_poor_efficiency(rows: Sequence[dict[str, Any]]) -> list[str]:
@@ -300,7 +305,7 @@ def _note_poor_efficiency(rows: Sequence[dict[str, Any]]) -> list[str]:
     row = next((row for row in rows if row["cause"]), None)
     if row is None:
         return []
-    text = f"With {row['nodes']} nodes, the efficiency falls to {share(row['efficiency'])}."
+    text = f"With {row['nodes']} nodes, the efficiency falls to {format_share(row['efficiency'])}."
     if row["cause"] == "unknown":
         hidden = "data" if row["data_wait"] is None else "other ranks"
         return [
@@ -310,7 +315,7 @@ def _note_poor_efficiency(rows: Sequence[dict[str, Any]]) -> list[str]:
             )
         ]
     step_share = {"communication": row["communication"], "data": row["data_wait"]}.get(row["cause"])
-    extent = f", which takes {share(step_share)} of each step" if step_share else ""
+    extent = f", which takes {format_share(step_share)} of each step" if step_share else ""
     return [f"{text} The cause is {row['cause']}{extent}. {CAUSES[row['cause']]}."]
 
 
@@ -334,7 +339,7 @@ def _describe_method(
         *full_run,
         (
             "KeepStep recommends the largest size that is clearly faster, "
-            f"at an efficiency of {share(GOOD_EFFICIENCY)} or more."
+            f"at an efficiency of {format_share(GOOD_EFFICIENCY)} or more."
         ),
     ]
 
@@ -364,8 +369,8 @@ def _build_size_table(
             f"{row['nodes']} (recommended)" if row is recommended else str(row["nodes"]),
             format_range(row, "throughput", format_number),
             format_range(row, "speedup", format_number),
-            format_range(row, "efficiency", share),
-            format_range(row, "seconds", duration),
+            format_range(row, "efficiency", format_share),
+            format_range(row, "seconds", format_seconds),
             format_range(row, "cost", lambda amount: format_money(amount, currency)),
             row["cause"],
         ]

@@ -232,7 +232,7 @@ class CostService(ScopedService):
         assert owner.cost_limit is not None
         limit = owner.cost_limit.in_month(now) if isinstance(owner, Project) else owner.cost_limit
         return CostAllowance(
-            owner, limit, _add_booked(self.sum(select_limited(owner, limit)), unbooked)
+            owner, limit, _add_booked(self.sum(build_limit_query(owner, limit)), unbooked)
         )
 
     def require_prices(self) -> None:
@@ -341,7 +341,7 @@ class CostService(ScopedService):
 
     def _read_priced_entries(self, selection: LedgerQuery) -> PricedEntries:
         """Return the selected ledger entries that the principal may view, each with its rate."""
-        visible = self.principal.reach(Permission.VIEW)
+        visible = self.principal.list_permitted_projects(Permission.VIEW)
         projects = (
             selection.projects
             if visible is None
@@ -357,7 +357,7 @@ class CostService(ScopedService):
         ]
 
 
-def select_limited(owner: Job | Project, limit: CostLimit) -> LedgerQuery:
+def build_limit_query(owner: Job | Project, limit: CostLimit) -> LedgerQuery:
     """Return the periods that count toward a limit."""
     if isinstance(owner, Project):
         return LedgerQuery(since=limit.month, projects=[owner.name])

@@ -58,7 +58,7 @@ class JobFileReader:
         self._output_names = tuple(names)
         self._root = open_folder(storage_url)
 
-    def below(self, top: str = "") -> list[JobFileEntry]:
+    def list_files_below(self, top: str = "") -> list[JobFileEntry]:
         """Return the files at or below ``top``, sorted by path.
 
         Raises RefusedError ``files_damaged``, ``too_many_files``.
@@ -137,25 +137,25 @@ class JobFileReader:
     def get(self, path: str) -> JobFileEntry:
         """Return the file at ``path``.
 
-        Raises NotFoundError ``file_not_found``, and like ``below``.
+        Raises NotFoundError ``file_not_found``, and like ``list_files_below``.
         """
-        found = next((file for file in self.below(path) if file.path == path), None)
+        found = next((file for file in self.list_files_below(path) if file.path == path), None)
         if found:
             return found
         raise self._build_not_found_error(path)
 
     def find(self, path: str) -> list[JobFileEntry]:
         """Return the file at ``path``, or the files of that folder. Raises like ``get``."""
-        found = self.below(path) if path else []
+        found = self.list_files_below(path) if path else []
         if not found:
             raise self._build_not_found_error(path)
         return found
 
     def _build_not_found_error(self, path: str) -> NotFoundError:
         job = self._job_id
-        if path in (f"{outputs.FOLDER}/{name}" for name in self._output_names) and not self.below(
-            path
-        ):
+        if path in (
+            f"{outputs.FOLDER}/{name}" for name in self._output_names
+        ) and not self.list_files_below(path):
             return NotFoundError(
                 "file_not_found",
                 f"job {job} stores {path} only when it succeeds; "

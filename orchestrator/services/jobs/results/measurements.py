@@ -38,7 +38,7 @@ class MeasurementReader:
         self._costs = costs
         self._folder_of = folder_of
 
-    def curve(
+    def read_curve(
         self, job: Job, metric: str, points: int = MAX_ANSWER, first: int = 0, last: int = MAX_STEP
     ) -> TrialCurve:
         """Return up to ``points`` values of a metric, from step ``first`` to step ``last``.
@@ -56,7 +56,7 @@ class MeasurementReader:
             for step, at, value in rows
         ]
 
-    def score(self, job: Job, metric: str) -> MemberScore:
+    def read_score(self, job: Job, metric: str) -> MemberScore:
         """Return the newest value up to the job's rung.
 
         A loss of NaN spoils it, because trainers report no scores that are NaN.
@@ -73,8 +73,8 @@ class MeasurementReader:
         last = job.stop_at or MAX_STEP
         # Try a short range first, because a long one merges its values into means.
         recent = max(0, (job.stop_at or job.step or 0) - RECENT_STEPS)
-        curve = self.curve(job, metric, first=recent, last=last)
-        curve = curve or self.curve(job, metric, last=last)
+        curve = self.read_curve(job, metric, first=recent, last=last)
+        curve = curve or self.read_curve(job, metric, last=last)
         if curve:
             return curve[-1]
         # A retry may have no value of its own yet. If it continues its parent, take that one's.
@@ -85,17 +85,17 @@ class MeasurementReader:
             return self._read_newest_point(replace(parent, stop_at=job.origin.step), metric)
         return None
 
-    def running(self, job: Job) -> TrialResult:
+    def read_running_trial(self, job: Job) -> TrialResult:
         """Return what the database knows about a trial that has not ended."""
         return TrialResult(job, self._store.attempt(job.id, job.attempt))
 
-    def ended(self, job: Job, metric: str) -> TrialResult:
+    def read_ended_trial(self, job: Job, metric: str) -> TrialResult:
         """Return all that an ended trial has left: its curve, costs, events, incidents and logs."""
         store = self._store
         trial = TrialResult(
             job,
             store.last_timed_attempt(job.id) or store.attempt(job.id, job.attempt),
-            self.curve(job, metric),
+            self.read_curve(job, metric),
         )
         events: list[JobEvent] = store.events(job.id, MOST_EVENTS, None)[0]
         logs, truncated = self._read_logs(trial)

@@ -120,7 +120,7 @@ def test_the_command_line_takes_null_from_its_environment(server: Running, tmp_p
     shown = keepstep("get", job["id"]).stdout
     assert "MY_TOKEN, OTHER" in shown
     assert VALUE not in done.stdout + done.stderr + shown
-    values = server.control.service._secrets.of(job["id"], job["spec"]["secrets"]).values
+    values = server.control.service._secrets.decrypt_for_job(job["id"], job["spec"]["secrets"]).values
     assert values == {"MY_TOKEN": VALUE + "x", "OTHER": VALUE}
 
 

@@ -187,7 +187,7 @@ def test_a_flight_ends_whatever_it_raises(run: Run) -> None:
     snapshots = take_first_snapshot(run)
     background, writer, parts = snapshots.background, snapshots.writer, run._session.stage.parts
     assert writer is not None
-    assert (owned := background.steady(parts, writer.shape_changes))
+    assert (owned := background.find_steady_tensors(parts, writer.shape_changes))
     assert (draft := writer.draft(2, parts["model"].state_dict(), {}, pin=False))
     assert background.start(draft, owned, commit=sys.exit)
     background.wait_for_copy()

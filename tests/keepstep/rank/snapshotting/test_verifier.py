@@ -71,7 +71,7 @@ def test_a_stop_waits_for_the_held_slot_or_warns(shm: Path, monkeypatch: pytest.
         threading.Timer(0.1, unpin_snapshots, (shm, [0], 9)).start()
     else:
         monkeypatch.setattr("keepstep.snapshot.writing.writer.HELD_WAIT_S", 0.0)
-    run._session.stop.requested = run._session.stop.seen = True
+    run._session.stop.requested = run._session.stop.is_seen_by_script = True
     run._session.finish()
     assert max(header.step for *_, header in iter_headers(shm, [0])) == (12 if is_released else 10)
     assert ("Step 12 is not saved" in note_texts(shm, "SnapshotsDegraded")) != is_released

@@ -84,7 +84,7 @@ def test_a_flipped_bit_in_a_slot_fails_the_write(
     with pytest.raises(pinned_snapshots.UnusableSnapshot, match="the snapshot of rank 0 at step 1 does not match its checksum"):
         store_checkpoint(shm, tmp_path, 1, 2)
     assert [held.rank for held in list_snapshots(shm, [0, 1], verify=False)] == [1]
-    assert not [ref for ref in list_checkpoints(str(tmp_path)) if ref.manifest]
+    assert not [ref for ref in list_checkpoints(str(tmp_path)) if ref.has_manifest]
     assert not list(tmp_path.rglob("*.part"))
 
 

@@ -201,11 +201,11 @@ def test_each_old_rank_is_a_sign_of_life(shm: Path, monkeypatch: pytest.MonkeyPa
             rank_report(0, pid=None), LaunchOrder(GENERATION, NOTHING, 6, "", 1, False), StepTimeWindow(), nodes[0].shm, []
         )
         watched.read_status_page()
-        before, config = watched.signs.shown, SimpleNamespace(shm=nodes[0].shm, place=RankPosition(0, 4, 0, PER_NODE, GENERATION))
+        before, config = watched.liveness.last_report, SimpleNamespace(shm=nodes[0].shm, place=RankPosition(0, 4, 0, PER_NODE, GENERATION))
         with relays(nodes[:2], 6):
             assert len(list(read_state(config, RestoreConfig(5, Source.PEER, None, 6)).ranks)) == 6  # type: ignore[arg-type]
         watched.read_status_page()
-    assert (status_page.read().progress, watched.signs.shown != before) == (6, True)
+    assert (status_page.read().progress, watched.liveness.last_report != before) == (6, True)
 
 
 @pytest.mark.slow

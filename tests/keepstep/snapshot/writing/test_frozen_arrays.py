@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from keepstep.protocol.rank_config import RankPosition
-from keepstep.snapshot.formats.blocks import BLOCK, SUM
+from keepstep.snapshot.formats.blocks import BLOCK, CHECKSUM_BYTES
 from keepstep.snapshot.formats.layout import LARGE
 from keepstep.snapshot.formats.slots import HEADER, list_snapshots, open_slot, slot_path
 from keepstep.snapshot.transfer.fingerprint import WORDS, fingerprint_tensors
@@ -61,7 +61,7 @@ def test_frozen_arrays_are_not_written_again_and_keep_their_blocks(shm: Path) ->
     assert frozen == BASE
     assert CHANGES < rank.train() < 1.1 * CHANGES
     assert CHANGES < BLOCK
-    assert rank.described()[1][SUM:] == before[SUM:]
+    assert rank.described()[1][CHECKSUM_BYTES:] == before[CHECKSUM_BYTES:]
     rank.restart()
     assert rank.train() < 1.1 * CHANGES
     assert rank.described()[0] == BASE

@@ -222,7 +222,7 @@ def test_a_reference_means_the_id_then_the_newest_active_name(store: SqlStore) -
         assert found is not None
         assert found.id == expected
     assert store.job("Same") is None
-    assert store.active("same") == [new.id, old.id]
+    assert store.list_active_ids("same") == [new.id, old.id]
 
 
 def test_messages_are_saved_in_bulk_except_for_jobs_that_changed_meanwhile(store: SqlStore, job: Job) -> None:

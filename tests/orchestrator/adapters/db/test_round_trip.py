@@ -76,8 +76,8 @@ def test_many_ranks_are_parsed_and_written_only_when_they_change(store: SqlStore
         (job,), attempts = store.open_jobs()
         assert attempts[job.id].ranks[0] is store.attempts(job.id)[0].ranks[0]
         decision = JobDecision(job, attempts[job.id], T0)
-        decision.learn_attempt(**facts)
-        store.save_step(decision.step(), FENCE)
+        decision.update_attempt(**facts)
+        store.save_step(decision.build_update(), FENCE)
         attempt = replace(attempt, **facts)
         assert store.attempts(job.id) == [attempt]
         assert (max(sizes) < 20_000) == is_small

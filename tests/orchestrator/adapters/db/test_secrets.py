@@ -28,15 +28,15 @@ def test_secrets_round_trip_and_are_deleted_with_their_job(store: SqlStore, engi
     store.add_job(job, submitted(job), None, "h", secrets.seal(VALUES))
     store.add_job(other, submitted(other), None, "h", secrets.seal({}))
     assert store.job(job.id) == job
-    assert secrets.of(job.id, VALUES).values == VALUES
-    assert not secrets.of(other.id, ())
+    assert secrets.decrypt_for_job(job.id, VALUES).values == VALUES
+    assert not secrets.decrypt_for_job(other.id, ())
     with read_transaction(engine) as connection:
         assert "hunter2" not in repr(connection.execute(select(SECRETS)).all())
     store.delete_job(job.id)
     with read_transaction(engine) as connection:
         assert connection.execute(select(SECRETS)).all() == []
     with pytest.raises(Locked, match="does not have KEY, TOKEN"):
-        secrets.of(job.id, VALUES)
+        secrets.decrypt_for_job(job.id, VALUES)
 
 
 def test_the_first_key_seals_and_all_open() -> None:

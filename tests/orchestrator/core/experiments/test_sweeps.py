@@ -160,7 +160,7 @@ def test_a_retry_without_a_value_of_its_own_keeps_the_score_at_its_checkpoint(la
     first, steps = lab.submit(), np.array([5.0, 10.0, 15.0])
     SegmentStore(str(lab.folder / first.id)).write(1, 0, 1, {"val": build_series(steps, steps, 1 / steps)})
     retry = replace(first, id="job-aaaaaaaaaaaa", parent=first.id, origin=Origin(first.id, "/step-12", 12), stop_at=12)
-    assert lab.measurements.score(retry, "val") == (10, 0.1)
+    assert lab.measurements.read_score(retry, "val") == (10, 0.1)
 
 
 @pytest.mark.parametrize(("loss", "score"), [(1.0, 0.5), (np.nan, None)])
@@ -168,7 +168,7 @@ def test_a_loss_of_nan_spoils_an_older_score(lab: Lab, loss: float, score: float
     job, steps = lab.submit(), np.array([5.0, 10.0])
     curves = {"val": build_series(steps[:1], steps[:1], np.array([0.5])), "loss": build_series(steps, steps, np.array([2.0, loss]))}
     SegmentStore(str(lab.folder / job.id)).write(1, 0, 1, curves)
-    assert lab.measurements.score(job, "val") == (5, score)
+    assert lab.measurements.read_score(job, "val") == (5, score)
 
 
 @pytest.mark.slow

@@ -69,7 +69,7 @@ def test_they_expire_only_if_they_are_in_the_way(names: str, expires: bool) -> N
 @pytest.mark.parametrize(("site", "keeps"), [(KEPT, True), (None, False)])
 def test_the_search_for_orphans_spares_them(site: SnapshotSite | None, keeps: bool) -> None:
     world = ClusterView((owner(site),), {ID: LOST}, {}, (), orphaned_groups=frozenset({(ID, 1)}))
-    assert plan_jobs(world, NOW, ROOTS).sweep == (RemoveGroup(ID, 1, keeps),)
+    assert plan_jobs(world, NOW, ROOTS).stray_removals == (RemoveGroup(ID, 1, keeps),)
 
 
 PLACEMENTS = {

@@ -40,7 +40,7 @@ class Training:
             sheet = Timesheet({Bucket.PRODUCTIVE: self.seconds}, steps=self.seconds)
             apply_report(d, report(ranks=tuple(ranks), timesheet=sheet, nodes=NodeReport(indexes, len(places), lineup=indexes), **news))
             self.job, self.attempt = d.job, d.attempt
-            self.events += [f"{event.reason}: {event.message}" for event in d.step().events]
+            self.events += [f"{event.reason}: {event.message}" for event in d.build_update().events]
 
     def crash(self, nodes: str, **changes: Any) -> None:
         """30 s apart, each in another attempt, and each reported three times."""

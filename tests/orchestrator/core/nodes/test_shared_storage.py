@@ -12,7 +12,7 @@ import pytest
 
 from keepstep.reasons import Reason
 from orchestrator.adapters.storage import node_proofs
-from orchestrator.adapters.storage.location_check import MARKS
+from orchestrator.adapters.storage.location_check import MARKERS_FOLDER
 from orchestrator.core.model.entities import ClusterView
 from orchestrator.core.model.states import AttemptState, JobState
 from orchestrator.core.nodes.availability import apply_cordons
@@ -55,7 +55,7 @@ class Cluster:
 
 @pytest.fixture
 def url(tmp_path: Path) -> str:
-    (tmp_path / MARKS).mkdir()
+    (tmp_path / MARKERS_FOLDER).mkdir()
     return str(tmp_path)
 
 

@@ -35,7 +35,7 @@ BUSY = {"event": True}
 def test_an_end_is_reported_once_and_without_the_output(state: JobState, reason: str, events: list[str]) -> None:
     decision = JobDecision(running(project="vision"), None, NOW)
     decision.set_job_state(state, reason, "private output")
-    notifications = build_job_notifications(decision.step())
+    notifications = build_job_notifications(decision.build_update())
     assert [(notification.event, notification.project, "private" in notification.text) for notification in notifications] == [
         (e, "vision", False) for e in events
     ]

@@ -11,7 +11,7 @@ from orchestrator.core.model.claims import CapacityClaim, EvictionKind, PlannedE
 from orchestrator.core.model.projects import Project
 from orchestrator.core.model.workloads import PlacementRequest, RunningJob, SchedulerConfig
 from orchestrator.core.scheduling.demand import compute_demand
-from orchestrator.core.scheduling.scheduler import CLAIM_S, CONFIRM_S
+from orchestrator.core.scheduling.scheduler import CLAIM_TIMEOUT_S, CONFIRM_S
 from tests.orchestrator.core.scheduling.floor import NOW, decide, holds, need, outcome, quotas, wants
 
 FIRM: dict[str, Any] = {"preemptible": False}
@@ -187,7 +187,7 @@ class TestASavedClaim:
         assert outcome(decide(1, self.CLAIMANT, replace(self.VICTIM, attempt=2, **FIRM))) == {}
 
     def test_expires(self) -> None:
-        assert outcome(decide(1, self.CLAIMANT, replace(self.VICTIM, stays=True), now=NOW + CLAIM_S + 9)) == {}
+        assert outcome(decide(1, self.CLAIMANT, replace(self.VICTIM, stays=True), now=NOW + CLAIM_TIMEOUT_S + 9)) == {}
 
 
 def test_the_autoscaler_hears_of_jobs_that_more_nodes_would_help() -> None:

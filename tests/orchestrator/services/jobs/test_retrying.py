@@ -135,7 +135,7 @@ def test_a_retry_continues_with_other_settings(place: Place) -> None:
     child, created = place.submission.retry(parent.id, changes=asked)
     assert (created, child.id != same.id, child.origin) == (True, True, same.origin)
     assert (child.spec.env, child.spec.checkpoint.every_steps, child.spec.command) == ({"LR": "1e-4"}, 50, parent.spec.command)
-    assert place.secrets.of(child.id, child.spec.secrets).values == {"TOKEN": "new"}
+    assert place.secrets.decrypt_for_job(child.id, child.spec.secrets).values == {"TOKEN": "new"}
     assert place.submission.retry(parent.id, changes=asked) == (child, False)
     assert place.submission.retry(parent.id) == (same, False)
     assert error_code(lambda: place.submission.retry(parent.id, changes={**asked, "secrets.TOKEN": "newer"})) == "retry_is_active"

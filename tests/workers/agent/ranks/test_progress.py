@@ -81,11 +81,11 @@ def test_only_the_thread_that_trains_shows_progress(tmp_path: Path) -> None:
         async with ranked(tmp_path, SCRIPT, len(names)) as one:
 
             def progressing() -> set[str]:
-                silent, idle = one.ranks.silent(), one.ranks.idle()
+                silent, idle = one.ranks.seconds_since_report(), one.ranks.seconds_since_progress()
                 return {name for rank, name in enumerate(names) if silent[rank] - idle[rank] > 1.0}
 
             await one.until(lambda: all(report.step for report in one.ranks.reports()))
-            await one.until(lambda: progressing() >= set(PROGRESS) and min(one.ranks.silent().values()) > 1.5)
+            await one.until(lambda: progressing() >= set(PROGRESS) and min(one.ranks.seconds_since_report().values()) > 1.5)
             return progressing()
 
     assert asyncio.run(run()) == set(PROGRESS)

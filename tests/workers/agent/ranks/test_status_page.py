@@ -17,7 +17,7 @@ import pytest
 
 from keepstep.protocol import status_page as layout
 from keepstep.protocol.report import RankPhase
-from keepstep.protocol.status_page import RING, SIZE, StatusPage
+from keepstep.protocol.status_page import RING_STEPS, SIZE, StatusPage
 
 
 @pytest.fixture
@@ -76,12 +76,12 @@ def test_starting_from_nothing_is_a_restore_of_step_zero(status_page: StatusPage
     assert (seen.restored, seen.restored_at is not None) == (0, True)
 
 
-@pytest.mark.parametrize("steps", [1, RING - 1, RING, RING + 1, 5 * RING + 7])
+@pytest.mark.parametrize("steps", [1, RING_STEPS - 1, RING_STEPS, RING_STEPS + 1, 5 * RING_STEPS + 7])
 def test_the_ring_keeps_the_newest_steps_in_order(status_page: StatusPage, steps: int) -> None:
     for step in range(1, steps + 1):
         status_page.finish_step(step, 1000.0 + step)
     seen = status_page.read()
-    assert seen.steps == tuple((s, 1000.0 + s) for s in range(max(1, steps - RING + 1), steps + 1))
+    assert seen.steps == tuple((s, 1000.0 + s) for s in range(max(1, steps - RING_STEPS + 1), steps + 1))
     assert (seen.step, seen.first_step_at) == (steps, 1001.0)
 
 

@@ -35,7 +35,7 @@ def train(page: StatusPage, step: int) -> None:
 def watch(shm: Path, await_step: int = 1) -> WatchedRank:
     rank = WatchedRank(silent(0, pid=None), order(await_step=await_step), StepTimeWindow(), shm, [])
     for _ in range(3):
-        rank.follow()
+        rank.update_if_urgent()
     return rank
 
 
@@ -47,16 +47,16 @@ def test_a_routine_step_is_a_sign_of_life_once(tmp_path: Path, page: StatusPage,
         page.attach()
     train(page, 1)
     rank = watch(tmp_path)
-    rank.signs.shown_at = 0.0
-    rank.follow()
-    assert rank.signs.shown_at == 0.0
+    rank.liveness.reported_at = 0.0
+    rank.update_if_urgent()
+    assert rank.liveness.reported_at == 0.0
     train(page, 2)
-    rank.follow()
+    rank.update_if_urgent()
     assert rank.report.step == 1
-    assert rank.signs.batches == (0 if is_counted else 2)
-    assert (shown_at := rank.signs.shown_at) > 0.0
+    assert rank.liveness.batches == (0 if is_counted else 2)
+    assert (shown_at := rank.liveness.reported_at) > 0.0
     rank.read_status_page()
-    assert (rank.report.step, rank.signs.shown_at) == (2, shown_at)  # or a hang would be noticed later
+    assert (rank.report.step, rank.liveness.reported_at) == (2, shown_at)  # or a hang would be noticed later
 
 
 URGENT: dict[str, Callable[[StatusPage, NodeFiles], object]] = {
@@ -77,7 +77,7 @@ def test_the_next_look_finds_what_is_urgent(tmp_path: Path, page: StatusPage, ch
     rank = watch(tmp_path)
     before = urgent_fields(rank.report)
     URGENT[change](page, NodeFiles(tmp_path))
-    rank.follow()
+    rank.update_if_urgent()
     assert urgent_fields(rank.report) != before
 
 
@@ -87,7 +87,7 @@ def test_the_first_new_step_is_not_routine(tmp_path: Path, page: StatusPage) -> 
     rank = watch(tmp_path, await_step=2)
     assert rank.report.new_step_at is None
     train(page, 2)
-    rank.follow()
+    rank.update_if_urgent()
     assert rank.report.new_step_at is not None
 
 
@@ -95,7 +95,7 @@ def test_the_first_new_step_is_not_routine(tmp_path: Path, page: StatusPage) -> 
 def test_the_first_counted_step_is_not_routine(tmp_path: Path) -> None:
     rank = watch(tmp_path)
     train(StatusPage.create(NodeFiles(tmp_path).counted_steps(0), GENERATION, 1), 1)
-    rank.follow()
+    rank.update_if_urgent()
     assert rank.report.counted
 
 
@@ -103,5 +103,5 @@ def test_the_first_counted_step_is_not_routine(tmp_path: Path) -> None:
 def test_a_truncated_page_is_not_touched(tmp_path: Path) -> None:
     rank = watch(tmp_path)
     os.truncate(NodeFiles(tmp_path).status_page(0), 0)
-    rank.follow()
+    rank.update_if_urgent()
     assert rank.problem == "its status page was truncated"

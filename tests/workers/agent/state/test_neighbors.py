@@ -155,7 +155,7 @@ def test_a_stalled_neighbor_is_not_a_broken_link(monkeypatch: pytest.MonkeyPatch
         now[0] += seconds
         watched.probe(restart_is_cheap)
         time.sleep(0.02)  # for the kernel's handshake
-        return [link.silent_s for link in watched.broken()]
+        return [link.silent_s for link in watched.list_broken()]
 
     watched = link_probes.LinkMonitor("auto")
     with socket.create_server(("127.0.0.1", 0)) as stalled:  # accepts nothing
@@ -177,5 +177,5 @@ def test_no_link_of_the_built_in_cluster_breaks(monkeypatch: pytest.MonkeyPatch)
             watched.connect([PeerAddress(*refuses.getsockname(), "token")])
             for restart_is_cheap in (False, False, True):
                 watched.probe(restart_is_cheap)
-                assert watched.broken() == ()
+                assert watched.list_broken() == ()
             watched.connect(())

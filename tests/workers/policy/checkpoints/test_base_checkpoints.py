@@ -44,7 +44,7 @@ WRITING = replace(STOPPED, tasks=frozenset({SAVE_BASE}))
         pytest.param(SUSPENDING, look(NODES[0], LEFT), None, id="a node is lost"),
         pytest.param(SUSPENDING, WRITING, (), id="it waits for the write"),
         pytest.param(replace(SUSPENDING, since=NOW - FINAL_SAVE_S - 1), WRITING, None, id="but not forever"),
-        pytest.param(replace(SAVED, end=SUSPEND.asked_again(30, save=True)), WRITING, None, id="nor after a cancel"),
+        pytest.param(replace(SAVED, end=SUSPEND.merge(30, save=True)), WRITING, None, id="nor after a cancel"),
     ],
 )
 def test_when_a_base_is_written(before: Group, seen: GroupObservation, expected: Any) -> None:
@@ -70,7 +70,7 @@ def test_a_base_gets_one_try_and_the_newest_checkpoint_stays_the_newest() -> Non
     staging = decide(STARTING)
     assert (staging.restore, staging.checkpoint_step) == (RestoreOrder(Source.STORAGE, 39, "base", newest_step=40), 40)
     plain = RestoreOrder(Source.STORAGE, 40, "newest")
-    assert decide(staging.go(CoordinatorState.LOCATING, NOW)).restore == plain
+    assert decide(staging.enter_stage(CoordinatorState.LOCATING, NOW)).restore == plain
     assert decide(replace(staging, since=NOW - staging.spec.timeouts.start_s - 1)).restore == plain
     for why in RestoreRejection:
         assert decide(staging, staged={"base": CheckpointProblem(why, "a problem")}).restore == plain

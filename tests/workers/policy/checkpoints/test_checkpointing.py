@@ -339,10 +339,10 @@ def test_a_generation_that_has_failed_starts_no_checkpoint() -> None:
 
 
 def test_a_long_job_forgets_only_checkpoints_that_are_removed() -> None:
-    after = trains(committed(1)).checked(NOW, committed(1).url, "a bit has flipped")
+    after = trains(committed(1)).with_check_result(NOW, committed(1).url, "a bit has flipped")
     for step in range(3, 300):
         results = CheckpointSaved(committed(step)), CheckpointsPruned((committed(step - 1).url,), ())
-        after, _ = apply_task_results(after.checked(NOW, committed(step).url, None), pins(results=results), NOW)
+        after, _ = apply_task_results(after.with_check_result(NOW, committed(step).url, None), pins(results=results), NOW)
     assert [c.step for c in after.stored.checkpoints] == [1, *range(300 - RECENT_RECORDS, 300)]
     assert [check.url for check in after.stored.checks] == [c.url for c in after.stored.checkpoints]
 

@@ -10,7 +10,7 @@ import pytest
 from tests.workers.make import GENERATION, NOW, TRAINS, committed, found, idle
 from workers.contract.agent_messages import CatalogEntry
 from workers.policy.checkpoints.checkpointing import apply_task_results
-from workers.policy.checkpoints.retention import FULL_S, count_older, plan_pruning
+from workers.policy.checkpoints.retention import FULL_S, count_older_to_keep, plan_pruning
 from workers.policy.integrity.rollback import abandon_states, keep_good_checkpoint
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.checkpoint_actions import SaveCheckpoint, TaskFailed, VerifyCheckpoint
@@ -58,5 +58,5 @@ def test_older_ones_make_room_when_storage_is_full() -> None:
     seen = idle(results=(TaskFailed(SaveCheckpoint(GENERATION, 40), "DISK_FULL", is_full=True),))
     for older, expected in ((1, (VerifyCheckpoint(found(20).url),)), (0, (VerifyCheckpoint(found(20).url),)), (0, ())):
         group, tasks = apply_task_results(group, seen, NOW)
-        assert (count_older(group, NOW), tasks) == (older, expected)
-    assert count_older(group, NOW + FULL_S) == 4
+        assert (count_older_to_keep(group, NOW), tasks) == (older, expected)
+    assert count_older_to_keep(group, NOW + FULL_S) == 4

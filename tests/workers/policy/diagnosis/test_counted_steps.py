@@ -14,7 +14,7 @@ from workers.contract.agent_messages import KernelWait
 from workers.contract.messages import FailureClass, FollowUp, RankReport
 from workers.policy.diagnosis.counted_steps import job_step, remember_counted
 from workers.policy.diagnosis.incidents import new_incident
-from workers.policy.diagnosis.rank_progress import training_since
+from workers.policy.diagnosis.rank_progress import find_training_start
 from workers.policy.diagnosis.verdict import FailureVerdict
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import CoordinatorState
@@ -38,8 +38,8 @@ def test_a_recovery_lasts_until_a_new_step(ranks: list[RankReport]) -> None:
 
 def test_neither_a_drain_nor_a_script_without_further_steps_waits_forever() -> None:
     drained = replace(RECOVERS, membership=replace(RECOVERS.membership, draining=frozenset({0})))
-    assert training_since(drained, tuple(counted(new_step_at=None)), NOW) == NOW - 20
-    assert training_since(RECOVERS, (silent(0), silent(1)), NOW) == NOW - 20 + RECOVERS.spec.timeouts.start_s
+    assert find_training_start(drained, tuple(counted(new_step_at=None)), NOW) == NOW - 20
+    assert find_training_start(RECOVERS, (silent(0), silent(1)), NOW) == NOW - 20 + RECOVERS.spec.timeouts.start_s
 
 
 @pytest.mark.parametrize(("loaded", "lost", "seconds"), [(30, 10, 20), (0, None, None), (None, None, None), (90, None, None)])

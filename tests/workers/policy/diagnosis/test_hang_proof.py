@@ -338,9 +338,9 @@ def test_a_hang_needs_proof(ranks: list[RankReport], seen: list[RankStacks], ask
     ],
 )
 def test_a_long_pause_is_described(ranks: list[RankReport], seen: list[RankStacks], said: str) -> None:
-    _, _, text = describe_pause(ranks, {s.rank: s for s in seen}, replace(SILENT, limit=600.0))
+    _, _, text = describe_pause(ranks, {s.rank: s for s in seen}, replace(SILENT, limit_s=600.0))
     assert text.startswith(said)
-    _, _, text = describe_pause(ranks, {s.rank: s for s in seen}, replace(SILENT, limit=600.0, name="timeouts.start_s"))
+    _, _, text = describe_pause(ranks, {s.rank: s for s in seen}, replace(SILENT, limit_s=600.0, setting_name="timeouts.start_s"))
     assert text.startswith(f"the job is still starting: {said[:20]}")
 
 

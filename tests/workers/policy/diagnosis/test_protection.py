@@ -218,14 +218,14 @@ def test_a_stage_with_snapshots_may_end_between_two_reports(earlier: dict[str, A
 def test_a_later_stage_without_snapshots_has_no_deadline_for_steps() -> None:
     ranks = [rank(n, restored=30, reports_steps=False, protection=FALLBACK) for n in range(2)]
     after = decide(group(CoordinatorState.TRAINING), ranks)
-    assert (measure_silence(after, ranks_seen(*ranks), after.ranks, NOW).limit, after.may_hold_state) == (math.inf, True)
+    assert (measure_silence(after, ranks_seen(*ranks), after.ranks, NOW).limit_s, after.may_hold_state) == (math.inf, True)
 
 
 @pytest.mark.parametrize(("hang_s", "limit"), [("auto", math.inf), (7.0, 7.0)])
 def test_only_the_users_limit_applies_to_the_work_after_a_trainer(hang_s: float | str, limit: float) -> None:
     ranks = [rank(n, has_left_trainer=True) for n in range(2)]
     after = decide(group(CoordinatorState.TRAINING, given=spec(hang_s=hang_s)), ranks)
-    assert measure_silence(after, ranks_seen(*ranks), after.ranks, NOW).limit == limit
+    assert measure_silence(after, ranks_seen(*ranks), after.ranks, NOW).limit_s == limit
 
 
 def test_the_limit_for_silence_applies_after_a_trainer() -> None:
@@ -233,4 +233,4 @@ def test_the_limit_for_silence_applies_after_a_trainer() -> None:
     after = decide(group(CoordinatorState.TRAINING, given=spec(hang_s="auto", silence_s=5.0)), ranks)
     seen = ranks_seen(*ranks)
     agents = tuple(replace(agent, status=replace(agent.status, quiet={0: 6.0, 1: 6.0})) for agent in seen.agents)
-    assert measure_silence(after, replace(seen, agents=agents), after.ranks, NOW).over
+    assert measure_silence(after, replace(seen, agents=agents), after.ranks, NOW).is_over_limit

@@ -13,10 +13,10 @@ from workers.policy.diagnosis.incidents import with_phases
 from workers.policy.diagnosis.rank_progress import (
     EXIT_S,
     QUIET_S,
+    find_training_start,
     mark_ended_if_raised,
     measure_silence,
     stack_check_delay_s,
-    training_since,
 )
 from workers.policy.model.group import CoordinatorState
 from workers.policy.model.group_state import RecoveryProgress
@@ -85,7 +85,7 @@ def test_phases_add_up_to_the_recovery(open_one: RecoveryProgress, ranks: list[R
 )
 def test_training_since(ranks: list[RankReport], reports_steps: bool, recovering: bool, since: float | None) -> None:
     given = group(CoordinatorState.TRAINING, reports_steps=reports_steps, recovery=OPEN if recovering else None)
-    assert training_since(given, tuple(ranks), NOW) == since
+    assert find_training_start(given, tuple(ranks), NOW) == since
 
 
 @pytest.mark.parametrize(
@@ -111,8 +111,8 @@ def test_limit_of_silence(report: RankReport, changes: dict[str, Any], longest_p
     long = measure_silence(given, aged(report, age=limit + 1), (report,), NOW)
     assert short is not None
     assert long is not None
-    assert (short.limit, short.name, short.over, long.over) == (limit, f"timeouts.{setting}", False, True)
-    assert (long.age, long.since) == (pytest.approx(limit + 1), pytest.approx(NOW - limit - 1))
+    assert (short.limit_s, short.setting_name, short.is_over_limit, long.is_over_limit) == (limit, f"timeouts.{setting}", False, True)
+    assert (long.age_s, long.since) == (pytest.approx(limit + 1), pytest.approx(NOW - limit - 1))
 
 
 def aged(report: RankReport, age: float) -> GroupObservation:
@@ -140,14 +140,14 @@ def test_age_of_silence(ranks: list[RankReport], age: float | None) -> None:
     found = measure_silence(
         group(CoordinatorState.TRAINING, reports_steps=any(r.reports_steps for r in ranks)), ranks_seen(*ranks), tuple(ranks), NOW
     )
-    assert (found.age if found is not None else None) == (None if age is None else pytest.approx(age))
+    assert (found.age_s if found is not None else None) == (None if age is None else pytest.approx(age))
 
 
 def test_ranks_that_hang_before_they_attach_are_judged_where_an_earlier_generation_attached() -> None:
     ranks = (silent(0, started_at=NOW - 601), silent(1, started_at=NOW - 601))
     found = measure_silence(group(CoordinatorState.TRAINING, reports_steps=True), ranks_seen(*ranks), ranks, NOW)
     assert found is not None
-    assert found.over
+    assert found.is_over_limit
 
 
 def test_the_age_is_the_agents_and_grows_only_a_little_after_its_last_word() -> None:
@@ -158,7 +158,7 @@ def test_the_age_is_the_agents_and_grows_only_a_little_after_its_last_word() -> 
         seen = GroupObservation((AgentObservation(0, status(0, report, silent={0: 9.5}), heard_at=NOW - heard_ago),))
         found = measure_silence(given, seen, (report,), NOW)
         assert found is not None
-        assert found.age == pytest.approx(age, abs=1e-3)
+        assert found.age_s == pytest.approx(age, abs=1e-3)
 
 
 @pytest.mark.parametrize(
@@ -177,9 +177,12 @@ def test_silence_of_scripts_that_report_no_steps(silence_s: float | None, ages: 
     found = measure_silence(
         group(CoordinatorState.TRAINING, reports_steps=False, given=spec(silence_s=silence_s)), look(*statuses), ranks, NOW
     )
-    assert (found is not None and found.over) is is_hang
-    if found is not None and found.over:
-        assert (found.said, found.setting) == ("no log output and no CPU time for 61.0 s", "the limit is 1 min, set by timeouts.silence_s")
+    assert (found is not None and found.is_over_limit) is is_hang
+    if found is not None and found.is_over_limit:
+        assert (found.description, found.limit_description) == (
+            "no log output and no CPU time for 61.0 s",
+            "the limit is 1 min, set by timeouts.silence_s",
+        )
 
 
 @pytest.mark.parametrize(

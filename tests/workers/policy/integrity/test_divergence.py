@@ -61,7 +61,7 @@ def tried(cause: str, group: Group = TRAINS, count: int = 1) -> Group:
         pytest.param(TRAINS, ended(1, -9, nan_step=38), "RollingBack", id="a kill"),
         pytest.param(replace(TRAINS, spec=spec(stop_on_nan=True)), FRESH, "RollingBack", id="the job expects none"),
         pytest.param(TRAINS, replace(RAISED, nan_step=38), "RollingBack", id="the script has noticed too"),
-        pytest.param(TRAINS.go(CoordinatorState.FINISHING, NOW), ended(1, nan_step=40), "RollingBack", id="in the last step"),
+        pytest.param(TRAINS.enter_stage(CoordinatorState.FINISHING, NOW), ended(1, nan_step=40), "RollingBack", id="in the last step"),
         pytest.param(tried("non_finite"), NAN, "NonFinite", id="again"),
         pytest.param(tried("non_finite"), rank(1, nan_step=500, step=600), "RollingBack", id="much later"),
         pytest.param(TRAINS, rank(1, **METRICS), "Training", id="only metrics"),
@@ -90,7 +90,7 @@ def test_a_job_may_allow_nan() -> None:
 
 
 def test_nan_during_a_suspend_is_not_saved() -> None:
-    before = replace(TRAINS.go(CoordinatorState.ENDING, NOW), end=replace(END, save=True))
+    before = replace(TRAINS.enter_stage(CoordinatorState.ENDING, NOW), end=replace(END, save=True))
     decision = decide_group(before, ranks_seen(ended(0), ended(1, nan_step=40)), NOW)
     assert (decision.reason, decision.group.is_rolling_back) == ("Stopped", True)
 
@@ -126,7 +126,7 @@ def test_the_message_names_all_steps_since_the_last_valid_sample(finite_step: in
     ("changes", "warns"), [({"restored_at": None}, True), ({"finite_step": 40}, False), ({"nonfinite_since": None}, False)]
 )
 def test_a_job_that_ends_on_nan_metrics_warns_unless_its_weights_are_valid(changes: dict[str, Any], warns: bool) -> None:
-    before = change_group(TRAINS.go(CoordinatorState.FINISHING, NOW), checkpoints=(), ranks=(ended(0, **METRICS | changes),))
+    before = change_group(TRAINS.enter_stage(CoordinatorState.FINISHING, NOW), checkpoints=(), ranks=(ended(0, **METRICS | changes),))
     decision = decide_group(before, idle(), NOW)
     assert (decision.reason, "Diverged" in said(decision)) == ("Completed", warns)
 
@@ -161,7 +161,7 @@ def test_nan_without_a_rollback_gets_one_event(report: RankReport) -> None:
     ],
 )
 def test_nan_in_a_checkpoint_without_reports_of_ranks(stage: CoordinatorState, earlier: Any, abandons: bool) -> None:
-    after = handle_divergence(change_group(TRAINS.go(stage, NOW), ranks=(), checkpoints=(*earlier, RUINED)), idle(), NOW)
+    after = handle_divergence(change_group(TRAINS.enter_stage(stage, NOW), ranks=(), checkpoints=(*earlier, RUINED)), idle(), NOW)
     assert (isinstance(after, Group) and after.checkpoint_step == 20) == abandons
 
 
@@ -169,7 +169,9 @@ def test_nan_in_a_checkpoint_without_reports_of_ranks(stage: CoordinatorState, e
     ("cause", "good_step"), [(FailureCause.NON_FINITE, 37), (FailureCause.NON_FINITE, 29), (FailureCause.REPLICAS_DIFFER, 37)]
 )
 def test_a_suspend_saves_the_good_state_from_before_a_wrong_resume(cause: FailureCause, good_step: int) -> None:
-    before = abandon_states(TRAINS.go(CoordinatorState.SAVING, NOW).with_verification(differing_step=30), cause, good_step, good_step + 1)
+    before = abandon_states(
+        TRAINS.enter_stage(CoordinatorState.SAVING, NOW).with_verification(differing_step=30), cause, good_step, good_step + 1
+    )
     seen = look(*(status(node, holdings=(held(node, 30), held(node, 40))) for node in (0, 1)), end=replace(END, save=True))
     saved = [action.step for action in decide_group(before, seen, NOW).actions if isinstance(action, SaveCheckpoint)]
     assert saved == ([30] if (cause, good_step) == (FailureCause.NON_FINITE, 37) else [])

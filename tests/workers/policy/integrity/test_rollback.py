@@ -25,7 +25,7 @@ def repeating() -> Group:
     staging = decide_group(STOPPED, idle(catalog=(found(40), found(20))), NOW).group
     launched = decide_group(staging, idle(staged={found(20).url: None}), NOW).group
     return decide_group(
-        launched.go(CoordinatorState.TRAINING, NOW), ranks_seen(*(rank(n, generation=NEXT, step=21) for n in (0, 1))), NOW
+        launched.enter_stage(CoordinatorState.TRAINING, NOW), ranks_seen(*(rank(n, generation=NEXT, step=21) for n in (0, 1))), NOW
     ).group
 
 
@@ -53,7 +53,7 @@ def test_it_never_abandons_the_origin() -> None:
 
 
 def test_storage_that_stays_away_does_not_bring_the_snapshots_back() -> None:
-    assert decide_group(STOPPED.go(CoordinatorState.LOCATING, NOW - 3600), with_memory((40,), (40,)), NOW).group.restore is None
+    assert decide_group(STOPPED.enter_stage(CoordinatorState.LOCATING, NOW - 3600), with_memory((40,), (40,)), NOW).group.restore is None
 
 
 def test_repeated_steps_are_progress_at_no_cost() -> None:
@@ -70,7 +70,9 @@ def test_repeated_steps_are_progress_at_no_cost() -> None:
 
 @pytest.mark.parametrize(("newest", "step"), [(found(40), 20), (replace(found(40), attempt=1, generation=NEXT), 40)])
 def test_a_later_restart_takes_only_repeated_steps(newest: CatalogEntry, step: int) -> None:
-    after = decide_group(repeating().go(CoordinatorState.LOCATING, NOW), with_memory((41,), (41,), catalog=(newest, found(20))), NOW).group
+    after = decide_group(
+        repeating().enter_stage(CoordinatorState.LOCATING, NOW), with_memory((41,), (41,), catalog=(newest, found(20))), NOW
+    ).group
     assert (after.restore.source, after.restore.step) == (Source.STORAGE, step)
 
 

@@ -14,10 +14,10 @@ from workers.contract.protection import StartHistory, StartKind
 from workers.policy.checkpoints.schedule import checkpoint_interval_s
 from workers.policy.diagnosis.protection import DECLARED
 from workers.policy.diagnosis.verdict import FailureVerdict
-from workers.policy.integrity.rollback import abandon_states, begin_repeat
+from workers.policy.integrity.rollback import abandon_states, record_rollback_target
 from workers.policy.model.causes import FailureCause
 from workers.policy.model.group import CoordinatorState, Group, new_group
-from workers.policy.recovery.budget import KEPT_FAILURES, OUT_OF_MEMORY_BUDGET, TABLE, backoff_s, charge_failure
+from workers.policy.recovery.budget import BUDGET_BY_CLASS, KEPT_FAILURES, OUT_OF_MEMORY_BUDGET, backoff_s, charge_failure
 
 USER, MEMORY, DISK, INFRASTRUCTURE, UNKNOWN = (
     FailureClass.USER,
@@ -82,13 +82,13 @@ def test_budgets(kind: FailureClass, before: tuple[Failure, ...], limits: dict[s
 )
 def test_the_table(kind: FailureClass, paid_by: FailureClass, budget: int, same: int, without_steps: bool) -> None:
     """Row by row: whose budget pays, how large it is, and how many equal failures in a row end the job."""
-    price = TABLE[kind]
+    price = BUDGET_BY_CLASS[kind]
     assert (price.paid_by, price.budget(spec(max_user_errors=7, max_infrastructure=9).restart)) == (paid_by, budget)
-    assert (price.same, price.without_steps) == (same, without_steps)
+    assert (price.max_same_failures, price.applies_without_steps) == (same, without_steps)
 
 
 def test_every_class_has_its_row() -> None:
-    assert set(TABLE) == set(FailureClass)
+    assert set(BUDGET_BY_CLASS) == set(FailureClass)
 
 
 @pytest.mark.parametrize(("kind", "limit"), [(USER, 2), (MEMORY, 2), (DISK, 2), (UNKNOWN, 3), (INFRASTRUCTURE, 6)])
@@ -300,7 +300,7 @@ def test_a_flood_of_failures_is_bounded_and_refills_no_other_budget() -> None:
 def test_the_steps_after_a_rollback_earn_another_try() -> None:
     error = replace(verdict(USER), cause=FailureCause.EXCEPTION)
     once, _ = charge_failure(training(max_user_errors="auto"), NOW, error)
-    assert follow(begin_repeat(abandon_states(once, FailureCause.NON_FINITE, 0, 50), NOTHING, NOW), error, [20, 20]) == "rF"
+    assert follow(record_rollback_target(abandon_states(once, FailureCause.NON_FINITE, 0, 50), NOTHING, NOW), error, [20, 20]) == "rF"
 
 
 @pytest.mark.parametrize(("cause", "expected"), [(FailureCause.EXCEPTION, "rF"), (FailureCause.EXIT_CODE, "FF")])

@@ -193,7 +193,7 @@ def test_a_torn_checkpoint_is_skipped_with_an_event_once() -> None:
     first = decide_group(group(CoordinatorState.LOCATING), seen, NOW)
     assert said(first) == ["StateUnusable"]
     assert "step 36" in first.group.log.events[0].message
-    assert said(decide_group(first.group.go(CoordinatorState.LOCATING, NOW), seen, NOW)) == ["StateUnusable"]
+    assert said(decide_group(first.group.enter_stage(CoordinatorState.LOCATING, NOW), seen, NOW)) == ["StateUnusable"]
 
 
 def test_starting_from_zero_after_progress_is_reported() -> None:
@@ -294,4 +294,4 @@ def test_a_checkpoint_that_fails_to_read_is_marked_damaged() -> None:
     seen = idle(catalog=(found(36, "truncated"), found(30)), staged={found(30).url: unfit("flipped")})
     group_ = decide_group(group(CoordinatorState.LOCATING), seen, NOW).group
     assert {c.url: c.problem for c in group_.stored.checks} == {found(36).url: "truncated", found(30).url: "flipped"}
-    assert group_.stored.damaged == {found(36).url, found(30).url}
+    assert group_.stored.damaged_urls == {found(36).url, found(30).url}

@@ -71,7 +71,7 @@ def test_a_new_coordinator_lets_no_rank_restore_before_it_has_heard_every_node()
 
 def test_leaving_nodes_stay_until_all_nodes_are_done() -> None:
     before, others = fetching(unfetched=(41,)).with_membership(leaving=(LEAVES,), next_index=3), (AgentObservation(2, status(2)),)
-    launched = decide_group(before.go(CoordinatorState.LOCATING, NOW), stopped(40, others=others), NOW).group
+    launched = decide_group(before.enter_stage(CoordinatorState.LOCATING, NOW), stopped(40, others=others), NOW).group
     assert (launched.stage, launched.membership.leaving) == (CoordinatorState.LAUNCHING, (LEAVES,))
     assert decide_group(before, waiting(WORKS, DONE, others=others), NOW).group.membership.leaving == (LEAVES,)
     after = decide_group(before, waiting(DONE, DONE, others=others), NOW).group

@@ -41,7 +41,7 @@ def test_only_watched_time_counts_and_each_node_has_its_price(store: SqlStore) -
     world = ClusterView((), {"job": HOLDER}, {}, (NODE, replace(make.node("n2", gpus=4), labels={"pool": "spot"})))
     meter, clock = CapacityMeter(store.nodes), SimClock()
     for second in (*range(-90, 91, 10), *range(600, 731, 10)):  # the server stands still in between
-        meter.look(world, 0, MIDNIGHT + second)
+        meter.update(world, 0, MIDNIGHT + second)
     clock.at = MIDNIGHT + 730
     prices = [Price(gpu_hour=2), Price(gpu_hour=1, labels={"pool": "spot"}), Price(gpu_hour=4, valid_from="2027-01-16")]
     report = CostService(store, clock, prices).idle(MIDNIGHT - HOUR, MIDNIGHT + DAY)

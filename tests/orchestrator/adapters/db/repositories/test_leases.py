@@ -64,7 +64,7 @@ def test_a_leader_that_sleeps_loses_the_lease_and_knows_it_when_it_wakes(engine:
     second.beat()
     assert second.fence == 2
     first.beat()
-    assert (first.fence, first.lost, second.require()) == (None, 1, 2)
+    assert (first.fence, first.leases_lost, second.require()) == (None, 1, 2)
 
 
 def test_a_lease_that_only_could_not_be_renewed_for_a_while_is_kept(engine: Engine) -> None:
@@ -75,7 +75,7 @@ def test_a_lease_that_only_could_not_be_renewed_for_a_while_is_kept(engine: Engi
     assert first.fence is None
     wake.clear()
     first.beat()
-    assert (first.fence, first.lost, wake.is_set()) == (1, 0, True)
+    assert (first.fence, first.leases_lost, wake.is_set()) == (1, 0, True)
 
 
 def test_the_lease_of_another_cluster_is_never_taken(engine: Engine) -> None:

@@ -45,9 +45,9 @@ def test_a_notification_is_saved_with_its_cause_and_only_the_leader_takes_it(sto
     job = new_job(project="a")
     failing = JobDecision(store.add_job(job, submitted(job), None, "")[0], None, T0)
     failing.set_job_state(JobState.FAILED, "UserError", "")
-    store.save_step(failing.step(), FENCE)
+    store.save_step(failing.build_update(), FENCE)
     with pytest.raises(VersionConflictError):
-        store.save_step(failing.step(), FENCE)
+        store.save_step(failing.build_update(), FENCE)
     with pytest.raises(LeaseLost):
         store.outbox.distribute(FENCE - 1)
     assert received(open_store()) == {"a": ["JobFailed"]}
