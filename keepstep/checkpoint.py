@@ -87,6 +87,8 @@ class Checkpoint:
         self.step = files.manifest.step
         self.world_size = files.manifest.world_size
         replicated_tree, rank_local_trees = files.trees()
+        # A checkpoint holds all of the job's stages (trainings). For each rank, get their states,
+        # and the index of the stage that was training when it was saved.
         by_rank = [unpack_stages(self.step, replicated_tree, tree) for tree in rank_local_trees]
         first_rank_stages, saving_stage_index = by_rank[0]
         self.stages = len(first_rank_stages)
@@ -98,6 +100,7 @@ class Checkpoint:
                 f"rank: this checkpoint has ranks 0 to {self.world_size - 1}, not {rank}"
             )
         self._stage_by_rank = [stages[self.stage - 1] for stages, _ in by_rank]
+        # A part is either equal on all ranks (``shared``) or belongs to one rank (``own``).
         part_names: list[str] = []
         for saved in self._stage_by_rank:
             part_names += [*saved.shared, *saved.own.parts]
@@ -155,6 +158,8 @@ class Checkpoint:
                 CheckpointWarning,
                 stacklevel=1,
             )
+        # The joiner compares the ranks' values by their digests. It lists those that differ, and
+        # those that were tensor subclasses, for the warnings below.
         joiner = ShardJoiner(self._rank, cache(self._files.digest))
         tree = joiner.join_part(part, self._stage_by_rank)
         names = joiner.differing

@@ -165,6 +165,7 @@ class Batches:
         loads_elsewhere = self._advances_per_step or isinstance(self._data, int)
         pick = _select_samples if loads_elsewhere else STOPWATCH.timed(DATA_WAIT, _select_samples)
         batches = (pick(self._data, self.samples(epoch, number)) for number in numbers)
+        # With tf.data, ``run.step`` moves the position. Otherwise ``counted`` does, for each batch.
         yield from batches if self._advances_per_step else self.counted(batches)
 
     def counted(self, batches: Iterable[Any]) -> Iterator[Any]:
@@ -178,11 +179,14 @@ class Batches:
             self.feed.begin_fetch()
         for batch in batches:
             self._advance()
+            # Check ``feed`` for each batch: ``run.restore`` may set it while this generator waits.
             if self.feed is not None:
                 if began_before_restore:
                     self.feed.warn(READ_BEFORE_RESTORE_WARNING)
                 self.feed.hand_out()
             elif threading.current_thread() is not threading.main_thread():
+                # Another thread, such as a prefetcher, reads before ``run.restore``. There is no
+                # tracker yet that could warn, so ``follow`` does that later.
                 self._read_by_thread_before_restore = True
             yield batch
         if self.feed is not None:
@@ -190,6 +194,7 @@ class Batches:
 
     def follow(self, feed: BatchTracker) -> BatchTracker:
         """Report each batch to ``feed`` from now on. ``run.restore`` calls it."""
+        # The tracker counts from 0, so remember how many batches came before it.
         self._batches_before_tracking = self._epoch * len(self) + self._batch
         self.feed = feed
         if self._read_by_thread_before_restore:
@@ -238,6 +243,7 @@ class Batches:
 
         self._yields_global_batches = read_environment().strategy == MULTI_WORKER
         self._advances_per_step = True
+        # TensorFlow needs the shapes and types in advance, so take them from the first batch.
         sample = _select_samples(self._data, self.samples(epoch=0, number=0))
 
         def signature(array: Any) -> Any:
@@ -294,6 +300,8 @@ class Batches:
             batch = 0
         self._epoch = epoch
         self._batch = batch
+        # The position is this offset plus the tracker's count, which keeps running. So choose the
+        # offset that makes their sum the loaded position.
         used_from_feed = self.feed.used() if self.feed else 0
         self._batches_before_tracking = epoch * len(self) + batch - used_from_feed
 
@@ -311,6 +319,7 @@ class Batches:
         """Return the sample indices of this rank's part of a batch."""
         start = number * self.batch_size
         global_batch_size = min(self.batch_size, self.length - start)
+        # With several TensorFlow workers, return the whole batch, because TensorFlow splits it.
         if self._yields_global_batches:
             return self._permutation(epoch)[start : start + global_batch_size]
         first = start + global_batch_size * self.rank // self.world_size

@@ -84,6 +84,8 @@ class Run:
         Before ``restore``, the step that it will load.
         """
         stage = self._session.stage
+        # ``restore`` has not run yet. Remember the question, because the script may now build its
+        # parts with settings that depend on the step.
         if stage.steps_of_other_stages is None:
             stage.script_read_steps_early = True
         return stage.steps
@@ -101,7 +103,9 @@ class Run:
         """
         stop = self._session.stop
         stage = self._session.stage
-        # Train on past the end of an epoch, and through the steps that a restart repeats.
+        # Train on past the last step of an epoch, because a restart from there would skip the
+        # script's work between epochs. Also finish the steps that a restart repeats to verify
+        # itself, or the script's own files would stay at an older step.
         is_delayed = stage.epoch_ends.delays_stop() or self._session.snapshots.is_repeating
         # Once seen, a stop is never delayed: the script may leave only between epochs.
         if is_delayed and not stop.is_seen_by_script:
@@ -126,8 +130,11 @@ class Run:
         Returns an object with ``step`` (0 if nothing was restored), ``source`` and one attribute
         per part. Raises StateError.
         """
+        # Treat the caller as the user's code, even if it is an installed package.
         adopt_calling_package()
         session = self._session
+        # A second call before any step, with none of the same names, looks like an attempt to add
+        # parts. It would begin another stage instead.
         has_just_restored = session.stage.restored and not self.steps
         if has_just_restored and parts.keys().isdisjoint(session.stage.parts):
             raise StateError(
@@ -149,6 +156,7 @@ class Run:
                 "because the result uses that name. Choose another name"
             )
         _warn_about_versions(session.environment)  # DeepSpeed starts after keepstep.start()
+        # Track the data position of each loader from Accelerate that we do not follow yet.
         for part in parts.values():
             if isinstance_by_name(part, *ACCELERATE_LOADERS) and not find_loader_position(part):
                 from keepstep.frameworks.pytorch.loaders.accelerate_loader import PreparedPosition
@@ -172,6 +180,7 @@ class Run:
         snapshots = session.snapshots
         reporter = session.reporter
         new_parts = stage.take_parts(values)  # from here on, ``values`` has only metrics
+        # The automatic snapshot interval depends on how long a step takes.
         if stage.last_step_ended_at is not None:
             self._step_seconds = time.perf_counter() - stage.last_step_ended_at
             snapshots.interval.observe_step(self._step_seconds)
@@ -180,8 +189,10 @@ class Run:
             session.first_step()
         stage.count_step(new_parts)
         if is_first:
-            session.release_staged()
+            session.release_staged()  # frees the restored checkpoint in shared memory
         snapshots.agree_on_interval()
+        # After SIGTERM, the ranks agree on a last step, but not while they repeat steps to verify a
+        # resume. ``backlog_s`` is the device's time per step that the host did not see.
         if session.stop.requested and not snapshots.is_repeating:
             session.agreement.agree_on_stop(
                 stage.job_steps, self._step_seconds + snapshots.interval.backlog_s
@@ -193,8 +204,10 @@ class Run:
             metrics = self._add_stage_metric(values) if publishes_metrics else None
             reporter.step_finished(stage.job_steps, metrics)
         snapshots.take_if_due()
+        # Warn about state that changes, but that the script has not passed to ``restore``.
         if stage.unsaved_state_watch:
             stage.unsaved_state_watch.look_if_due(stage.steps, stage.parts, trees=None)
+        # To move the job, the agent names a step after which the rank saves its state and waits.
         if reporter.status_page and 0 < reporter.status_page.pause_request <= stage.job_steps:
             session.pause(reporter.status_page.pause_request)
         if reporter.tracer:
@@ -250,6 +263,8 @@ class TrialRun(Run):
             os.kill(os.getpid(), signal.SIGKILL)
         stage = self._session.stage
         parts = stage.parts
+        # ``values`` may also hold new trees for the parts. Tell them apart now, because the step
+        # replaces the parts.
         metrics = {
             name: value
             for name, value in values.items()
@@ -267,6 +282,8 @@ class TrialRun(Run):
         if step >= self._trial.last_step:
             # The rest of the script might publish a model that is barely trained.
             raise SystemExit(0)
+        # The study disturbs the trial here to test its resume. Never pause inside an accumulation
+        # window whose gradients we cannot save.
         if self._pause_after is not None and step >= self._pause_after and not stage.window.steps:
             self._wait_for_signal()
 
@@ -278,6 +295,8 @@ class TrialRun(Run):
         stage = self._session.stage
         trees: list[tuple[str, Any]] = []
         if stage.restored:
+            # Take what a snapshot would hold: the replicated parts, this rank's own parts, its
+            # random state, and the extra state that KeepStep or a trainer has attached.
             shared, own = self._session.framework.capture(stage.parts)
             attached = {
                 name: state() for name, state in stage.attached.items() if name != PREFETCHING
@@ -309,6 +328,7 @@ class TrialRun(Run):
         self._session.save_last_step()
         with self.phase(RankPhase.EVAL):  # in the phase PAUSED, the coordinator would move the job
             self._session.stop.wait_for_request()
+        # It was SIGTERM, so ``should_stop`` must be true right after this step.
         self._session.agreement.stop_at = self.job_steps
         self._has_paused = True
 
@@ -326,9 +346,12 @@ def start(framework: str | None = None, strategy: str | None = None) -> Run:
     rank.
     """
     global started_by_script
+    # Treat the caller as the user's code, even if it is an installed package.
     adopt_calling_package()
     started_by_script = _start(framework, strategy, may_seed=True)
+    # The script itself has now asked for the run, even if a trainer's callback created it.
     started_by_script._session.is_unasked = False
+    # If this call has ended a stage, notice a loop that trains on without ``run.restore``.
     started_by_script._session.expect_plain_loop()
     return started_by_script
 
@@ -349,8 +372,11 @@ def _start(
         _started._session.end_stage()
         return _started
     environment = read_environment()
+    # Only one process of a rank gets snapshots. Any other gets a report that says why not, and
+    # announces its lower protection.
     no_snapshots_report = claim_rank(environment)
     if no_snapshots_report:
+        # A concurrent training has the rank. Keep it that way after a restart.
         if no_snapshots_report is RIVAL:
             mark_secondary_training()
         step_down(no_snapshots_report)
@@ -358,6 +384,7 @@ def _start(
         environment = read_environment(
             {name: value for name, value in os.environ.items() if not name.startswith("KEEPSTEP_")}
         )
+    # The script works with only one strategy, so the job spec must name the same.
     if strategy is not None:
         framework = framework_of_strategy(strategy)
         strategies = {environment.strategy, strategy}
@@ -371,6 +398,7 @@ def _start(
     if adapter is None:
         adapter = load_adapter_class(framework or environment.framework, environment.strategy)
     _warn_about_versions(environment)  # before the first call that such a version may break
+    # A serving rank, such as a parameter server, only works for the others and never returns.
     if is_serving_role(environment.role):
         server = adapter.serve(environment)  # it runs as long as this reference exists
         if server is not None:
@@ -380,6 +408,7 @@ def _start(
     else:
         _started = Run(environment, adapter.join(environment))
     _started._session.install_handlers()
+    # The step counter hooks PyTorch's optimizers, for scripts that report no steps.
     step_counter = sys.modules.get(STEP_COUNTER_MODULE)
     if step_counter and not no_snapshots_report:
         step_counter.stop_counting()  # the script now reports its steps itself
@@ -425,6 +454,7 @@ def current_or_start(framework: str, adapter: type[FrameworkAdapter] | None = No
     """
     # By now, the script has set its own seeds.
     run = _started or _start(framework, strategy=None, may_seed=False, adapter=adapter)
+    # A run is "unasked" if the script has never called ``keepstep.start`` itself.
     run._session.is_unasked = started_by_script is None
     if run._session.is_unasked and run._session.reporter.status_page:
         run._session.reporter.status_page.mark_unasked()

@@ -80,6 +80,10 @@ def restore_database(
 
     PostgreSQL must be empty. ``force``: replace a SQLite database. The second result is the folder
     that then holds the old one.
+
+    The backup is first loaded into a temporary SQLite file, and updated there with what storage
+    knows about the time since. Only then does it become the database, so a failure changes nothing.
+    The first result lists what that update found.
     """
     sqlite_file = sqlite_path(settings.database_url)
     with (
@@ -93,6 +97,7 @@ def restore_database(
             )
         with maintenance.open_database(URL.create("sqlite", database=str(staged_file))) as staged:
             fence = _load_backup(file, staged)
+            # Without the jobs' files, the update would take all jobs for deleted.
             require_files(SqlStore(staged), settings.storage)
             try:
                 reconciliation = update_from_storage(SqlStore(staged), settings.storage, fence)
@@ -109,7 +114,10 @@ def restore_database(
 
 
 def _load_backup(file: Path, staged: Engine) -> int:
-    """Copy and upgrade the backup. Return the fence of its lease."""
+    """Copy the backup into ``staged``, upgrade it, and free its lease.
+
+    Return the lease's new fence: the number that a leading server sends with each order.
+    """
     if not file.is_file():
         raise SettingsError(f"FILE: {file} is not a file; name one that `keepstep db backup` wrote")
     try:

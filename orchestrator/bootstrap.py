@@ -168,6 +168,7 @@ class ControlPlane:
         """
         stats = self.work()
         if stats is None or not stats.leads:  # the leader writes that time into its lease
+            # That time is on the leader's clock, which may differ from ours.
             return self._leader_clock.age(self.leases.lease().passed_at, self.clock.now())
         return (
             None if stats.last_pass_at is None else max(0.0, self.clock.now() - stats.last_pass_at)
@@ -214,13 +215,18 @@ def assemble_control_plane(
 ) -> ControlPlane:
     """Create a server's parts without starting them.
 
-    ``wake`` starts the next reconciler pass. ``cluster`` is the name of the Ray cluster, and
-    ``keys`` returns the keys for secrets. ``sole``: no other server can use the database.
-    ``ranks_may_outlive_ray``: nodes may be on other machines. ``closed``: folders that only an
-    admin's jobs may name.
+    - ``wake`` starts the next reconciler pass.
+    - ``cluster``: the name of the Ray cluster. ``keys`` returns the keys for secrets.
+    - ``sole``: no other server can use the database.
+    - ``ranks_may_outlive_ray``: nodes may be on other machines.
+    - ``closed``: folders that only an admin's jobs may name.
+    - ``uids``, ``isolate_admins``: how projects get Unix users; see ``ProjectUsers``.
+    - Without ``monitors``, ``proofs`` (that nodes share the storage) or ``warm_ups``, the
+      reconciler skips that part of its work.
     """
     secrets = JobSecrets(store, FernetVault(keys))
     layout = build_storage_layout(storage)
+    # ``require_marker`` raises if the storage is not mounted.
     bundles = BundleStore(layout.bundles, lambda: require_marker(store, storage))
     folder_of = layout.folder_of
     stored_checkpoints = StoredCheckpoints(lambda: require_marker(store, storage))
@@ -262,6 +268,7 @@ def assemble_control_plane(
     )
     projects = ProjectService(store, wake, layout, unix_users)
     measurements = MeasurementReader(store, costs, folder_of)
+    # A "set" is a sweep or a study. Sets have their own control loop beside the reconciler.
     set_loop = ExperimentLoop(
         store, service, drills, measurements, costs, clock, lambda: leadership.fence, wake
     )
@@ -329,25 +336,30 @@ def run_control_plane(
 ) -> Iterator[ControlPlane]:
     """Run the parts of a server that belong to ``role`` until the context ends.
 
-    UP also upgrades the database, and starts an embedded cluster unless one runs or the settings
-    name another. The embedded cluster keeps running afterwards. ``nodes``, ``gpus_per_node``: its
-    size, see ``embedded_cluster.start_cluster``. ``port_guards``: see ``EmbeddedCluster``.
-    ``adopts_storage``: see ``adopt_storage``. ``say`` gets a sentence before each long wait. Raises
-    SettingsError, Unavailable.
+    API only serves requests, and RECONCILER runs the control loops. UP does both. It also upgrades
+    the database, and starts an embedded cluster unless one runs or the settings name another. That
+    cluster keeps running afterwards.
+
+    ``nodes``, ``gpus_per_node``: the size of the embedded cluster. ``port_guards``: sockets that it
+    keeps open, so that no job can take the server's port. ``adopts_storage``: remember the storage
+    for later commands, and bring the files along from the default one. ``say`` gets a sentence
+    before each long wait. Raises SettingsError, Unavailable.
     """
     if role is not ServerRole.UP:
         _require_shared_backends(settings, role)
     problem = StoredCheckpoints().explain_unusable(settings.storage)
     if problem is not None:
         raise SettingsError(f"storage: {problem}")
-    restrict_storage(settings.storage)
+    restrict_storage(settings.storage)  # close it to the machine's other users
     clock = SteadyClock()
     name_of_cluster = cluster_name(settings)
     with ExitStack() as stack:
+        # True for SQLite, which only this server can then use.
         sole = stack.enter_context(lock_sqlite_file(settings.database_url))
         if role is ServerRole.UP:
             upgrade_database(settings)
             if settings.ray_address is None:
+                # A running embedded cluster with another version or address must restart.
                 replace_old_cluster(settings, say)
         else:
             require_schema(settings)
@@ -357,10 +369,13 @@ def run_control_plane(
         _refuse_foreign_cluster(leases.lease(), name_of_cluster)
 
         store = SqlStore(engine)
+        # Either way, refuse a storage that lacks the files of active jobs. Only ``adopt_storage``
+        # can copy them there.
         if adopts_storage or settings.cluster_host or load_storage(settings.state_dir):
             adopt_storage(settings, store, say)
         else:
             require_home(store, settings.storage)
+        # From here on, the server opens each job's folder with the rights of that job's Unix user.
         stack.enter_context(acting_as_job_users(JobUsers(store.projects).find))
 
         wake = threading.Event()
@@ -369,6 +384,7 @@ def run_control_plane(
             namespace=f"ks-{store.installation()}",
             log=settings.state_dir / f"driver-{role}.log",
             wake=wake,
+            # The API can answer from the database while Ray is down.
             required=role is not ServerRole.API,
             warm=settings.warm,
         )
@@ -456,6 +472,7 @@ def run_control_loops(control: ControlPlane, keep_days: float | None) -> Iterato
     def leads() -> bool:
         return control.leadership.fence is not None
 
+    # They stop in reverse order, so the lease is released only after all loops have stopped.
     with ExitStack() as stack:
         stack.callback(control.leadership.stop)
         control.leadership.start()

@@ -1,6 +1,10 @@
 """Command line operations on the database and the embedded cluster.
 
 They work without a running server.
+
+To act on jobs, they take the lease, which makes its holder the only leader. Its number is the
+"fence". A job that is marked as "taken down" continues in the next cluster, and its end does not
+count as a failure. ``say`` gets sentences for the user.
 """
 
 from __future__ import annotations
@@ -198,7 +202,8 @@ def release_lease(settings: ServerSettings) -> LeaderLease:
 def require_own_cluster(settings: ServerSettings) -> None:
     """Raise SettingsError if the embedded cluster may run on another machine.
 
-    From here it looks lost, and we would delete its record.
+    That can happen with a state folder on a shared disk. From here such a cluster looks lost, and
+    we would delete its record.
     """
     from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
     from workers.system.ray_tls import list_local_hosts
@@ -219,20 +224,23 @@ def require_own_cluster(settings: ServerSettings) -> None:
 def end_cluster(
     settings: ServerSettings, save: bool = True, say: Callable[[str], None] = log.info
 ) -> tuple[bool, list[Job]]:
-    """End the embedded cluster.
+    """End the embedded cluster. The server must be stopped.
 
-    Return whether there was one, and the jobs that still ran in it. The server must be stopped.
+    Take the lease, stop the jobs and mark them as taken down, end the cluster's processes, and
+    release the lease. Return whether there was a cluster, and the jobs that still ran in it.
 
-    ``save``: let jobs save their newest state first. ``say`` gets a sentence before that wait
-    begins.
+    ``save``: let jobs save their newest state first, and keep the snapshots that storage may lack.
+    ``say`` gets a sentence before each long wait.
     """
     from orchestrator.adapters.db.repositories.leases import SqlLeases
     from orchestrator.adapters.db.store import SqlStore
     from orchestrator.adapters.ray.cluster import embedded_cluster
 
+    # Other machines may have joined a cluster that has a saved host.
     is_joinable = bool(saved_options.load_host(settings.state_dir))
     is_running = embedded_cluster.find_cluster(settings.state_dir) is not None
-    # A lost cluster may have left processes and a record, which ``stop_cluster`` finds.
+    # A lost cluster may have left processes and a record. ``stop_cluster`` removes those, and
+    # returns False if there was no cluster at all.
     if not is_running and not embedded_cluster.stop_cluster(
         settings.state_dir, keep_snapshots=save
     ):
@@ -248,6 +256,7 @@ def end_cluster(
                 lease = leases.take(current_lease, "keepstep down", current_lease.cluster)
             if is_running and lease is not None:
                 jobs = _take_down(
+                    # Connect to the embedded cluster, even if the settings name another.
                     settings.model_copy(update={"ray_address": None}),
                     SqlStore(engine),
                     lease.fence,
@@ -261,6 +270,7 @@ def end_cluster(
                 error,
             )
         if save:
+            # This also copies unsaved snapshots from shared memory into the state folder.
             embedded_cluster.stop_and_park(settings.state_dir, _find_unsaved_jobs(engine), say)
         else:
             embedded_cluster.stop_cluster(settings.state_dir)
@@ -282,15 +292,17 @@ def _find_unsaved_jobs(engine: Engine) -> set[str] | None:
 
     try:
         jobs, _ = SqlStore(engine).open_jobs()
-        return {job.id for job in jobs if job.turn.site}  # the site of its snapshots
+        # ``site`` records the nodes on which a job has left snapshots.
+        return {job.id for job in jobs if job.turn.site}
     except Exception:  # the cluster must end in any case
         return None
 
 
 def _wait_for_remote_ranks(store: SqlStore, say: Callable[[str], None]) -> None:
-    """Wait until ranks on joined machines have ended with their coordinators.
+    """Wait until ranks on joined machines have ended, unless all jobs have stopped cleanly.
 
-    The next cluster may know nothing of those machines.
+    Those ranks end by themselves within RANKS_END_S after losing their coordinator. The next
+    cluster may know nothing of their machines, and would start their jobs a second time.
     """
     jobs, attempts = store.open_jobs()
     if not all(has_no_ranks_left(attempts[job.id]) for job in jobs if job.id in attempts):
@@ -306,6 +318,7 @@ def replace_old_cluster(settings: ServerSettings, say: Callable[[str], None]) ->
     from orchestrator.adapters.ray.cluster import cluster_record, embedded_cluster
     from orchestrator.adapters.ray.cluster.cluster_network import resolve_host
 
+    # Empty unless the cluster is open to other machines, which have stored this address.
     joined_at = saved_options.load_host(settings.state_dir)
     if joined_at not in ("", settings.cluster_host):
         raise SettingsError(
@@ -338,6 +351,7 @@ def save_and_end_cluster(
     """
     log.warning("the built-in cluster %s; its jobs save their state and continue in a new one", why)
     with open_database(settings.database_url) as engine:
+        # Save first, because ``end_cluster`` would go on even if a job could not save.
         _, problem = _save_all(settings, engine, say)
         if problem is not None:
             remedy = (
@@ -443,6 +457,7 @@ def _stop_jobs(
         if settings.ray_address
         else EmbeddedCluster(settings.state_dir)
     )
+    # Use the server's Ray namespace, to find its actors. Nothing waits for the wake-up event.
     cluster = RayCluster(
         provider,
         f"ks-{store.installation()}",

@@ -35,9 +35,9 @@ class Principal:
     facts: dict[str, str] | None = field(default=None, compare=False)
 
     def named(self, actor: str | None) -> Principal:
-        """Take the name that a request gives.
+        """Return the principal under the name ``actor``, which a request gives for the histories.
 
-        Only the first admin may, because several people may share that token.
+        Only the first admin may choose a name, because several people may share that token.
         """
         return replace(self, actor=actor) if actor and self.user == FIRST_ADMIN else self
 

@@ -416,7 +416,8 @@ def split_keys(text: str) -> tuple[str, ...]:
 def _create_private_file_once(path: Path, text: Callable[[], str]) -> None:
     """Create a one-line file that only its owner can read, unless it exists.
 
-    If two processes create it, one wins.
+    We write a temporary file and link it into place. Unlike a rename, a link fails if the name
+    exists. So if two processes create the file, one wins, and neither sees it half written.
     """
     if not path.exists():
         temporary = path.with_name(f"{path.name}.{secrets.token_hex(8)}")

@@ -1,8 +1,9 @@
 """Takes the jobs' files along when ``keepstep up`` leaves the default storage for a shared one.
 
-The marker (see ``adapters.storage.location_check``) moves last. Until then the old storage is the
-valid one, and a crash only repeats the copy. Afterward, the old one keeps all other files, but no
-server continues jobs from these outdated copies.
+A marker file, named after the installation, shows which storage holds this database's jobs. It
+moves last. Until then the old storage is the valid one, and a crash only repeats the copy.
+Afterward, the old one keeps all other files, but no server continues jobs from these outdated
+copies.
 """
 
 from __future__ import annotations
@@ -35,11 +36,13 @@ def adopt_storage(settings: ServerSettings, store: SqlStore, say: Callable[[str]
 
     Raises SettingsError, Unavailable.
     """
+    # A new storage has no marker yet that would show whether it is mounted.
     if settings.storage not in (store.storage(), settings.default_storage):
         _require_mounted(settings.storage)
     if settings.ray_address is None and _must_copy_default_storage(settings, store):
         _move_storage(settings, store.installation(), say)
         say(_advise_on_old_storage(Path(settings.default_storage), store))
+    # Record the storage in the database, or refuse it if it lacks the files of active jobs.
     require_home(store, settings.storage)
     saved_options.save_storage(
         settings.state_dir, "" if settings.storage == settings.default_storage else settings.storage
@@ -78,6 +81,7 @@ def _must_copy_default_storage(settings: ServerSettings, store: SqlStore) -> boo
     """Return whether the jobs' files are in the default storage, and must go to a new one."""
     old = settings.default_storage
     installation = store.installation()
+    # Only a default storage that is still in use, and has its marker, is ever copied.
     if (
         settings.storage == old
         or store.storage() != old
@@ -114,6 +118,8 @@ def _move_storage(settings: ServerSettings, installation: str, say: Callable[[st
     markers = open_folder(url).child(MARKERS_FOLDER)
     try:
         copy_storage(old, url.rstrip("/"), installation)
+        # While both markers exist, the new one says UNCONFIRMED. After a crash, the old storage may
+        # have changed again, and that text makes the next start repeat the copy.
         markers.write(installation, [UNCONFIRMED])
         saved_options.save_storage(settings.state_dir, url)
         (old / MARKERS_FOLDER / installation).unlink()

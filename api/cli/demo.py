@@ -94,6 +94,7 @@ def run_demo(wait: bool | None, gpus: bool, steps: int) -> int:
                 console.print("To see such a run in your browser, use `keepstep demo --wait`.")
         return 0
     except ServerStopError as error:
+        # The server is stopped after a failure too, so this error may hide an earlier one.
         if isinstance(error.__context__, DemoError | ServerStartError | TimeoutError):
             console.print(f"[red]the demo failed:[/] {escape_markup(str(error.__context__))}")
         console.print(
@@ -123,8 +124,10 @@ def _is_interactive() -> bool:
 def _show_page(client: Client, console: Console, folder: Path) -> None:
     """Print the address of the run, and wait for Enter, a signal or ``PAGE_WAIT_S``."""
     signal.alarm(0)  # cancel the demo's time limit
+    # "interrupted" is the name of the job with the kill.
     link = client.login_link(f"/jobs/{client.get('interrupted')['id']}")
-    stdin_is_terminal = os.isatty(0)  # ask now, because a closed terminal says no
+    # A closed terminal must end the wait, but would no longer count as a terminal. So ask now.
+    stdin_is_terminal = os.isatty(0)
     with suppress(KeyboardInterrupt, OSError):
         console.print(
             "\n[bold]7.[/] See the run, its loss curve and the kill in your browser:\n"
@@ -138,7 +141,8 @@ def _show_page(client: Client, console: Console, folder: Path) -> None:
         readable, _, _ = select.select([0], [], [], PAGE_WAIT_S)
         is_end_of_input = bool(readable) and not os.read(0, 1024)
         if is_end_of_input and not stdin_is_terminal:
-            time.sleep(PAGE_WAIT_S)  # there is no input, as in a script
+            # A script may give us no input at all. That is not an Enter, so keep serving the page.
+            time.sleep(PAGE_WAIT_S)
 
 
 def _find_gpu_problem() -> str | None:
@@ -183,6 +187,7 @@ def require_equal(interrupted: DemoResult, uninterrupted: DemoResult) -> None:
     if not any(i["recovery_seconds"] is not None for i in interrupted.incidents):
         raise DemoError("the job has no recovered incident, although a rank was killed")
     for incident in interrupted.incidents:
+        # "verification" is the result of KeepStep's own check that the resume was exact.
         if incident["verification"] == "differs":
             raise DemoError(f"the resume differs: {incident['verification_detail']}")
     if uninterrupted.incidents:
@@ -199,6 +204,7 @@ def require_equal(interrupted: DemoResult, uninterrupted: DemoResult) -> None:
 
 
 def _run_and_compare(client: Client, console: Console, gpus: bool, steps: int) -> None:
+    """Train with a kill and without one, and print the result. Raises DemoError if they differ."""
     interrupted = _DemoTraining(
         client, console, "interrupted", gpus, steps, kill_at=steps // 3
     ).follow()
@@ -250,6 +256,7 @@ class _DemoTraining:
     def follow(self) -> DemoResult:
         """Submit the job, show its progress until it ends, and return its result."""
         self._job_id = self._submit()
+        # The demo numbers its sections. The kill and the recovery come between these two.
         if self._kill_at:
             section_number = "2"
             description = "PyTorch DDP on 2 nodes"
@@ -282,10 +289,12 @@ class _DemoTraining:
                 elif device_match := DEVICE_LINE.match(text):
                     self._show_device(device_match[1])
                 elif self._logged_steps:
+                    # The script prints its result after its last step, which this may be.
                     self._read_result(text)
         return self._collect_result()
 
     def _submit(self) -> str:
+        """Submit the example with this run's name, steps and GPUs, and return the job's id."""
         example = job_file.read_job_file(EXAMPLE)
         command = [
             "python",
@@ -317,7 +326,10 @@ class _DemoTraining:
             )
 
     def _on_step(self, step: int, loss: str, event: StreamEvent) -> None:
-        """Record and print a step. Kill the rank when it is time, and later show the recovery."""
+        """Record and print a step. Kill the rank when it is time, and later show the recovery.
+
+        The event's generation counts how often the ranks have restarted.
+        """
         self._logged_steps.append(step)
         # Only the output after the last step is the result.
         self._weights_hash = None
@@ -372,9 +384,11 @@ class _DemoTraining:
         self._console.print(f"   {escape_markup(incident['verification_detail'])}")
 
     def _collect_result(self) -> DemoResult:
+        """Return the result of the ended job. Raises DemoError if it failed or skipped a step."""
         job = self._client.get(self._job_id)
         if job["state"] != "SUCCEEDED":
             raise DemoError(f"the job ended as {job['state']}: {job['message']}")
+        # The incident may have been incomplete until the last step.
         if self._has_killed and not self._recovery_shown:
             self._show_recovery()
         missing = sorted(set(range(1, self._total_steps + 1)) - set(self._logged_steps))

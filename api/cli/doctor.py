@@ -61,6 +61,7 @@ FRAMEWORK_PACKAGES = [row.extra for row in BASES.values() if row.extra]
 
 def examine_all(settings: ServerSettings) -> list[Finding]:
     """Check the server and its nodes, or a machine that has joined a cluster."""
+    # A machine that has joined a cluster, and runs no server, can check only itself.
     if node_doctor.has_joined(settings) and read_server_record(settings.state_dir) is None:
         return [
             *node_doctor.examine_member(settings),
@@ -87,6 +88,7 @@ def _check_versions(_: ServerSettings) -> str:
             has_framework = True
     text = f"Python {sys.version.split()[0]}, {', '.join(installed)}"
     if not has_framework:
+        # ``BASES`` has a row for each framework. Suggest those whose state KeepStep can save.
         extras = format_choices(
             [f"keepstep[{row.extra}]" for row in BASES.values() if row.extra and row.adapter]
         )
@@ -95,6 +97,7 @@ def _check_versions(_: ServerSettings) -> str:
 
 
 def _check_state_folder(settings: ServerSettings) -> str:
+    """Check that we can write in the state folder, and that others cannot read or replace it."""
     folder = settings.state_dir
     if not folder.exists():
         return f"{folder} does not exist yet; `keepstep up` creates it"
@@ -107,6 +110,7 @@ def _check_state_folder(settings: ServerSettings) -> str:
             f"you cannot write to {folder}",
             "change its permissions, or choose another folder with --state-dir",
         )
+    # The token comes first, because it needs another remedy than the other files.
     token = folder / TOKEN_FILE
     if _is_open_to_others(token):
         raise AdmissionError(
@@ -160,6 +164,7 @@ def _check_secrets(settings: ServerSettings) -> str:
 
 
 def _check_database(settings: ServerSettings) -> str:
+    """Check that the database answers, and that its schema has all migrations of this version."""
     redacted_url = maintenance.redact_database_url(settings)
     try:
         schema_check = maintenance.missing_revisions(settings)
@@ -275,22 +280,25 @@ def _check_isolation(settings: ServerSettings) -> str:
         projects, users = maintenance.read_accounts(settings)
     except Unavailable:
         return "unknown until the database answers"
+    # Each gap is a sentence about how the jobs of users who are not admins are not kept apart.
     gaps = isolation_gaps(projects, users, inspect_isolation(settings.storage))
     if gaps:
         raise AdmissionError(
             ". ".join(gaps), "see “Keep jobs apart” in the guide “Share a cluster”"
         )
+    # A project is shared if someone other than an admin may run jobs in it.
     projects_needing_user = (
         projects if settings.isolate_admins else shared_projects(projects, users)
     )
-    names = [
+    isolated = [
         project.name
         for project in projects
         if project.unix_user or project in projects_needing_user
     ]
-    if not names:
+    if not isolated:
         return "only admins can run jobs"
-    # In an existing cluster, other machines run the jobs, and each job says what is missing there.
+    # The built-in cluster runs jobs on this machine, so check here for root and cgroups. An
+    # existing cluster runs them elsewhere, so check only its TLS. Its jobs report other problems.
     if settings.ray_address is None:
         if os.geteuid() != 0:
             raise AdmissionError(
@@ -304,13 +312,14 @@ def _check_isolation(settings: ServerSettings) -> str:
             )
     elif tls.lacks_tls(settings.ray_address):
         raise AdmissionError(
-            f"Ray does not use TLS, so jobs of these projects will fail: {', '.join(names)}",
+            f"Ray does not use TLS, so jobs of these projects will fail: {', '.join(isolated)}",
             TURN_ON_TLS,
         )
-    return f"these projects have their own Unix users: {', '.join(names)}"
+    return f"these projects have their own Unix users: {', '.join(isolated)}"
 
 
 def _check_server(settings: ServerSettings) -> str:
+    """Check that the server of this state folder answers and is ready, if there is one."""
     record = read_server_record(settings.state_dir)
     if record is None:
         return "no server is running on this state folder; `keepstep up` starts one"
@@ -333,11 +342,15 @@ def _check_server(settings: ServerSettings) -> str:
 
 
 def _check_port(settings: ServerSettings) -> str:
+    """Check that the server could listen at its port, or already does."""
     if settings.cluster_host:
+        # This raises unless other machines can reach this one at that address.
         resolve_host(settings.cluster_host)
     with socket.socket(socket.AF_INET6 if ":" in settings.host else socket.AF_INET) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
+            # Bind as the server does. Sockets that only reserve the port for it, its guards, are no
+            # obstacle.
             bind_beside_guards(probe, (settings.host, settings.port))
         except OSError as error:
             record = read_server_record(settings.state_dir)

@@ -57,6 +57,8 @@ def examine_nodes(settings: ServerSettings) -> list[Finding]:
             ]
         else:
             return []
+        # The survey reaches only live nodes, so also report those that the server lists, but that
+        # are gone.
         absent = find_absent_nodes(settings, {name for name, _ in findings})
     except (Unavailable, SettingsError, OSError) as error:
         return [
@@ -103,7 +105,10 @@ def group_findings(node_findings: Iterable[tuple[str, Finding]]) -> list[Finding
 
 
 def _merge_into_row(group: Sequence[tuple[str, Finding]]) -> NodesFinding:
-    """Merge (node name, finding) pairs into one row. The first finding stands for all."""
+    """Merge (node name, finding) pairs into one row, which shows the first finding.
+
+    If the findings differ, the row says which node that one is from.
+    """
     names = tuple(dict.fromkeys(name for name, _ in group))
     _, first = group[0]
     listed = format_names(names)

@@ -88,23 +88,29 @@ class NodeSupervisor:
                 return
             if self._child_has_joined:
                 has_ever_joined = True
+            # The head answers, yet no start has ever worked. So the problem is on this machine, and
+            # a retry would not help.
             if not has_ever_joined and self._find_head_problem() is None:
                 raise Unavailable(problem)
             if self._child_has_joined:
+                # The node was in the cluster and has lost it. Report each such loss, and retry
+                # soon.
                 self._last_remark = ""
                 pause_s = RETRY_INTERVAL_S
                 self._print_once(
                     f"this machine has lost the cluster, and rejoins by itself ({problem})"
                 )
             else:
+                # The start itself has failed, so back off.
                 pause_s = min(2 * pause_s, MAX_PAUSE_S)
                 self._print_once(f"cannot rejoin yet: {problem}")
             self._pause(pause_s)
 
     def _on_stop_signal(self, number: int, _frame: object) -> None:
+        """End the restarts, and pass the signal on to the child."""
         self._is_stopping = True
         if self._child is not None:
-            # During imports, SIGINT would print a traceback.
+            # A child that has not joined may still be importing, where SIGINT prints a traceback.
             self._child.send_signal(number if self._child_has_joined else signal.SIGTERM)
 
     def _wait_for_head(self) -> bool:
@@ -141,7 +147,8 @@ class NodeSupervisor:
             str(write_fd),
             str(os.getpid()),
         ]
-        # In its own session, or Ctrl-C would also reach Ray's processes.
+        # The child runs ``_run_as_child``. It gets its own session, or Ctrl-C would also reach
+        # Ray's processes.
         self._child = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
@@ -245,9 +252,11 @@ def _run_as_child(options: NodeStartOptions, report_fd: int, parent_pid: int) ->
     Write an empty line to ``report_fd`` once the node has joined, and any error as one line.
     """
     die_with_parent(parent_pid)
+    # The supervisor reads until the pipe closes, so Ray's processes must not keep it open.
     os.set_inheritable(report_fd, False)
     if options.log is not None:
         _divert_rays_output(options.log)
+    # Escape control characters in what we print, as the command line does.
     terminal.guard_streams()
     with open(report_fd, "w", buffering=1) as reports:
         try:

@@ -89,6 +89,8 @@ def temporary_server(folder: Path, *options: str) -> Iterator[Client]:
         )
         try:
             assert server.stdout is not None
+            # The server prints one line of JSON when it is ready. If it exits before, the line is
+            # empty.
             ready_line = server.stdout.readline()
             token = read_stored_token(folder)
             if not ready_line or token is None:
@@ -111,6 +113,7 @@ def _stop_server(server: subprocess.Popen[str], folder: Path) -> None:
             server.wait(STOP_S)
         server.kill()
         server.wait()
+        # The Ray cluster outlives its server, so it needs this command.
         command = [*KEEPSTEP, "down", "--force", "--state-dir", str(folder)]
         down = subprocess.run(command, capture_output=True, text=True, check=False, timeout=DOWN_S)
         if down.returncode != 0:

@@ -76,14 +76,17 @@ def validate_body(model: type[Model], body: bytes | bytearray) -> Model:
         )
         raise validation_error([FieldProblem(field="", message=message)])
     try:
+        # ``SUBMITTED`` makes a job spec require the values of its secrets.
         parsed = model.model_validate_json(body, context=SUBMITTED)
         if model is JobSpec:
-            # pydantic reads the number 3.10 as 3.1, while load_json keeps what the user wrote.
+            # Numbers in `command` and `env` become text, and pydantic would turn 3.10 into "3.1".
+            # ``load_json`` keeps them as written, so validate its result if that differs.
             as_written = load_json(body)
             if as_written != json.loads(body):
                 parsed = model.model_validate_json(json.dumps(as_written), context=SUBMITTED)
     except ValidationError as error:
         raise validation_error(_list_problems(error, model)) from error
+    # pydantic silently keeps only one value of a repeated key, so look for such keys separately.
     duplicate_keys = list(find_duplicate_keys(json.loads(body, object_pairs_hook=KeyValuePairs)))
     if duplicate_keys:
         raise validation_error([FieldProblem(field=name, message=TWICE) for name in duplicate_keys])
@@ -108,7 +111,11 @@ def request_body(model: type[BaseModel], required: bool = True) -> dict[str, Any
 
 
 async def stream_body(request: Request) -> AsyncIterator[bytes]:
-    """Yield the body as it arrives. Raises HttpError 408 if the client stalls."""
+    """Yield the body as it arrives. Raises HttpError 408 if the client stalls.
+
+    A client stalls if we have waited ``STALLED_S`` for it in all, and got less than
+    ``STALLED_BYTES`` meanwhile. The time in which our caller handles a chunk does not count.
+    """
     chunks = aiter(request.stream())
     waited_s = 0.0
     received_bytes = 0

@@ -6,6 +6,11 @@ client without a time limit; only idle connections and those without a token are
 room; file descriptors always remain for the server's own work.
 
 There is no limit per address, because behind a proxy all clients have the same one.
+
+The head of a request is its first line and its headers. A request "has a token" once
+``trust_connection`` has marked it as authenticated. Without one, its body is not read, except for
+the small login form. In uvicorn's protocol, ``conn.their_state`` says what the client is sending,
+and ``cycle`` is the current request with its response.
 """
 
 from __future__ import annotations
@@ -53,7 +58,8 @@ def build_uvicorn_config(app: ASGIApp, **options: Any) -> uvicorn.Config:
     they would escape the limits of ``ClientConnection``.
     """
     options.setdefault("http", ClientConnection)
-    # By default, uvicorn believes every local client, also a job.
+    # By default, uvicorn trusts the X-Forwarded headers of every local client, even of a job. So
+    # read them only if the admin has named a proxy.
     has_proxy = bool(os.environ.get("FORWARDED_ALLOW_IPS"))
     return uvicorn.Config(
         app,
@@ -63,6 +69,8 @@ def build_uvicorn_config(app: ASGIApp, **options: Any) -> uvicorn.Config:
         log_level="error",
         access_log=False,
         server_header=False,
+        # asyncio accepts this many connections at a time. ``HttpServer`` raises the kernel's
+        # backlog.
         backlog=ACCEPTS_PER_PASS,
         proxy_headers=has_proxy,
         **options,
@@ -114,9 +122,12 @@ class ClientConnection(H11Protocol):
         return self.below_tls or self.transport
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        """Set the limits of a new connection, and close old ones if there are too many."""
         super().connection_made(transport)
+        # Read in small pieces until the client has shown a token.
         transport.max_size = READ_BYTES  # type: ignore[attr-defined]
         tcp_socket = transport.get_extra_info("socket")
+        # Let the kernel drop a client that reads nothing of our response for that long.
         tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * UNREAD_S)
         # Without TCP_NODELAY, a small body waits 40 ms for an ACK.
         tcp_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -141,6 +152,7 @@ class ClientConnection(H11Protocol):
         if self._is_sending_unwanted_body():
             return
         super().data_received(data)
+        # Parsing may have begun a new request or its body, so apply the limits again.
         self.transport.max_size = BODY_BYTES if self._has_token() else READ_BYTES  # type: ignore[attr-defined]
         if self._is_sending_unwanted_body():
             self.flow.pause_reading()
@@ -155,6 +167,8 @@ class ClientConnection(H11Protocol):
         """Count the header lines and query parameters in ``data``. Return whether the request now
         has too many.
         """
+        # Count only up to the empty line that ends the head. That line may have begun in the
+        # previous read.
         head = HEAD_END.split(self._head_tail + data, maxsplit=1)[0]
         self._head_parts += head.count(b"\n") + head.count(b"&")
         self._head_tail = data[-3:]
@@ -177,6 +191,10 @@ class ClientConnection(H11Protocol):
         return not state[TASK].done() or (state[IS_ADMIN] and is_sending)
 
     def on_response_complete(self) -> None:
+        """Start the time limit for the next request.
+
+        A client that is still sending the answered request gets only a short time.
+        """
         super().on_response_complete()
         has_sent_whole_request = self.conn.their_state in (h11.IDLE, h11.DONE)
         self._restart_timeout(REQUEST_S if has_sent_whole_request else LINGER_S)

@@ -52,6 +52,8 @@ class ConnectionLimiter:
                 "too_many_connections",
                 f"user {user} has {limit} open requests and streams, which is the limit; {remedy}",
             )
+        # Users together get only a share of the connections. The rest is for admins and health
+        # checks.
         free_connections = (
             int(connections.connection_limit() * USERS_SHARE) - self._open_by_user.total()
         )

@@ -87,6 +87,8 @@ class RequestPool:
             while (item := await self.run_with_timeout(next, items, exhausted)) is not exhausted:
                 yield item  # type: ignore[misc]
         finally:
+            # Closing runs the generator's cleanup, which may block, so that happens in a thread
+            # too.
             self._pool.submit(_close, items)
 
     async def run(self, call: Callable[P, T], *args: P.args, **options: P.kwargs) -> T:
@@ -97,6 +99,8 @@ class RequestPool:
         future = self._pool.submit(copy_context().run, self._run, partial(call, *args, **options))
         waiting = asyncio.wrap_future(future)
         try:
+            # Unlike ``wait_for``, this cancels nothing at the timeout, so a call that has started
+            # goes on.
             done, _ = await asyncio.wait([waiting], timeout=ANSWER_S)
             if not done and future.cancel():  # only a call that has not started can be cancelled
                 raise Unavailable(
@@ -129,7 +133,10 @@ class PooledRoute(APIRoute):
 
 
 def _in_threads(endpoint: Callable[..., T]) -> Callable[..., Awaitable[T | Response]]:
-    """Wrap a blocking endpoint as an async one that runs in its own thread pools."""
+    """Wrap a blocking endpoint as an async one that runs in its own thread pools.
+
+    Requests for a long page of a list get a separate pool, so that they do not delay the others.
+    """
     default_pool = RequestPool(endpoint.__name__)
     long_page_pool = RequestPool(f"{endpoint.__name__}-long", count=1)
 

@@ -1,11 +1,14 @@
 """The server's side: issues join tokens, checks the machines that bring one, and gives them Ray's
 token.
 
-- A join token has no principal, so no other route accepts it. It ends with the admin's token that
+Ray's token is the secret that lets a machine into the cluster. A join token carries a pin, the hash
+of the server's public key, by which the machine recognizes the server.
+
+- A join token stands for no user, so no other route accepts it. It ends with the admin's token that
   has created it.
 - Ray's token leaves only over TLS, and only after the audit log has an entry.
-- It goes only to someone who can write in the storage, because jobs may see a join token in a
-  command line.
+- Ray's token goes only to someone who can write in the storage, because jobs may see a join token
+  in a command line. The machine proves that with a pledge: a file that it leaves in the storage.
 - The server connects only to the address from which the request came, and sends nothing there.
 """
 
@@ -101,7 +104,8 @@ class JoinGate:
         self._server_token = access_token(settings)
         self._probe_ports = _ProbePorts()
         self._pin = ""
-        # Read now, as the server does: a renewal may replace the file.
+        # The server loads its certificate once, at its start. Read the pin now too, because a
+        # renewal may replace the file.
         if settings.cluster_host and settings.tls_certificate:
             self._pin = read_pin(settings.tls_certificate)
 
@@ -131,6 +135,7 @@ class JoinGate:
             raise JoinTokenError("the join token is wrong")
         if token.expires_at <= self._control.clock.now():
             raise JoinTokenError(f"the join token expired at {format_utc(token.expires_at)}")
+        # ``token.issuer`` is the id of the admin's token, which may have been revoked since.
         if token.issuer:
             issuer = await THREADS.run_with_timeout(self._control.users.by_token_id, token.issuer)
         else:  # it was created with the server's own token
@@ -146,6 +151,7 @@ class JoinGate:
         head = (await THREADS.run_with_timeout(self._running_cluster)).address
         versions = await THREADS.run_with_timeout(admission.local_versions)
         head_host, _ = split_address(head)
+        # The machine connects to these ports to test the firewall.
         ports = self._probe_ports.open(head_host)
         return messages.ServerFacts(
             versions=versions,
@@ -170,12 +176,14 @@ class JoinGate:
         ``caller``: the address from which the request came. Raises Unavailable.
         """
         cluster = self._running_cluster()
+        # Each node as Ray last listed it.
         nodes = [view.record.seen for view in self._control.nodes.nodes()]
         findings = [
             run_check("ports", _check_server_reaches_machine, request, caller),
             run_check("name", _check_is_new, request, nodes),
         ]
-        if not request.failed_checks:  # only then has the machine left a pledge in the storage
+        # The machine has run checks of its own, and has left a pledge only if they all passed.
+        if not request.failed_checks:
             findings.append(
                 run_check(
                     "storage", storage_proof.check_pledge, self._settings.storage, request.pledge
@@ -219,6 +227,7 @@ def get_join_gate(request: Request) -> JoinGate:
 
 
 def _check_server_reaches_machine(request: messages.JoinRequest, caller: str) -> str:
+    """Check that no NAT hides the machine, and that the server can connect to its test ports."""
     if request.address != caller:
         remedy = (
             "connect both to one network or VPN without NAT, "

@@ -28,6 +28,7 @@ def request_membership(url: str, token: str, machine: MachineOptions) -> StoredM
     Raises SettingsError with a line for each failed check, and as ``PinnedServer``.
     """
     server = PinnedServer(url, token)
+    # The server's clock should read between the sending of this request and its answer.
     sent_at = time.time()
     facts = server.post(messages.FACTS, None, messages.ServerFacts)
     clock_finding = run_check("clock", admission.check_clock, sent_at, facts.time, time.time())
@@ -46,6 +47,8 @@ def request_membership(url: str, token: str, machine: MachineOptions) -> StoredM
         address = _find_own_address(facts.head, machine.address)
         # The pledge proves to the server that this machine can write in the storage.
         pledging = nullcontext("") if failed else storage_proof.leave_pledge(facts.storage)
+        # Send the request even if a check has failed, so that the user also learns the server's
+        # problems. The server connects to ``ports`` to test the firewall.
         with admission.listen_on_test_ports(address) as ports, pledging as pledge:
             failed_names = [finding.name for finding in failed]
             request = messages.JoinRequest(
@@ -53,6 +56,7 @@ def request_membership(url: str, token: str, machine: MachineOptions) -> StoredM
             )
             verdict = server.post(messages.JOIN, request, messages.JoinVerdict, source=address)
     except AdmissionError as problem:
+        # We cannot use our address, so the server was not asked. Report that like a refusal.
         verdict = messages.JoinVerdict(
             problems=[f"address: {problem}; {problem.remedy}"], ray_token=None
         )
@@ -75,6 +79,11 @@ def request_membership(url: str, token: str, machine: MachineOptions) -> StoredM
 def _check_machine(
     server: PinnedServer, facts: messages.ServerFacts, machine: MachineOptions
 ) -> list[Finding]:
+    """Run the checks that compare this machine with the server's ``facts``, and its local ones.
+
+    To test that both see the same storage, the storage check sends the server a challenge.
+    """
+
     def ask_server(nonce: str) -> str | None:
         return server.post(
             messages.STORAGE, messages.StorageChallenge(nonce=nonce), messages.StorageResponse
@@ -83,7 +92,7 @@ def _check_machine(
     host, port = split_address(facts.head)
     return [
         run_check("versions", admission.check_versions, facts.versions),
-        # Before the slow checks, because these ports close.
+        # This comes before the slow checks, because the server soon closes its test ports.
         run_check("ports", admission.check_ports, host, [port, *facts.ports]),
         run_check("storage", storage_proof.check_storage, facts.storage, ask_server),
         run_check("shared memory", admission.check_shared_memory),

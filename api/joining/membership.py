@@ -64,7 +64,8 @@ def load_membership(state_dir: Path) -> StoredMembership:
         raise SettingsError(
             f"{state_dir / FILE} is damaged, so this machine must join again; {GET_A_NEW_LINE}"
         ) from None
-    # Either one may change at a boot, so it is another machine only if both differ.
+    # The folder may be shared between machines. A host name or a machine id may change at a boot,
+    # so the file is another machine's only if both differ.
     if member.host_name != socket.gethostname() and member.machine_id != read_machine_id():
         raise SettingsError(
             f"{state_dir / FILE} belongs to the machine {member.host_name}. "

@@ -1,6 +1,7 @@
-"""Sends a join token only over a connection whose key the token pins.
+"""Sends a join token only to the server that has issued it.
 
-``http.client`` uses no proxy, and follows no redirect.
+The token has a pin, which is the hash of that server's public key. The client trusts only this key,
+and no certificate authority. ``http.client`` uses no proxy, and follows no redirect.
 """
 
 from __future__ import annotations
@@ -95,6 +96,7 @@ class PinnedServer:
                 if response.status != 200:
                     raise ApiError(json.load(response))
                 return answer_type.model_validate_json(response.read())
+        # Something has answered, but not with TLS, HTTP or the expected JSON.
         except (ssl.SSLError, HTTPException, ValueError):
             raise BadInput(
                 f"URL: {place} does not answer like a KeepStep server with HTTPS; {GET_A_NEW_LINE}"

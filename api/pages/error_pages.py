@@ -34,11 +34,13 @@ async def _render_error(
     if not auth.wants_page(request):
         return json_response
     problem: Problem = json.loads(bytes(json_response.body))
+    # An outage may pass, so the page reloads itself, unless that would repeat a change.
     reload_s = RELOAD_S if problem["status"] == 503 and request.method == "GET" else None
     detail = DETAILS.get(problem["code"], problem["detail"])
     page = render_page(
         request, "error.html", problem["status"], problem=problem, detail=detail, reload_s=reload_s
     )
+    # Keep headers such as Retry-After, but not those that describe the JSON body.
     page.headers.update(
         {
             name: value
@@ -46,6 +48,6 @@ async def _render_error(
             if not name.startswith("content-")
         }
     )
-    # The answer to an unexpected error bypasses all middleware.
+    # Middleware usually adds these headers, but the answer to an unexpected error bypasses it.
     page.headers.update(security_headers.HEADERS)
     return page

@@ -1,5 +1,9 @@
 """Answers polls from a short-lived cache, so that open tabs cost little.
 
+A poll is a request by which the script of an open page fetches that page again, every 2 s. A
+principal is a user with their rights. The more CPU time all open pages cost, the longer an answer
+is reused.
+
 Invariants: only polls read the cache, and only after authentication; principals never share an
 answer; losing it loses nothing; errors are never cached; a slow page delays only its own polls.
 """
@@ -62,6 +66,7 @@ class PollCache:
         self._renders_in_progress = 0
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Answer a poll from the cache, and pass all other requests on."""
         # Cache only pages that need a login.
         if (
             scope.get("method") != "GET"
@@ -73,14 +78,17 @@ class PollCache:
         request = Request(scope)
         key = (auth.get_principal(scope), ZONE.get(), scope["path"], scope["query_string"])
         if not is_poll(request):
-            self._pages.pop(key, None)  # this tab's first poll must not get older data
+            # The user loads the page. Drop the cached one, or the next poll would show older data.
+            self._pages.pop(key, None)
             await self._app(scope, receive, send)
             return
         page = self._watch(key)
+        # Only one of several simultaneous polls renders the page. The others wait and reuse it.
         async with page.lock:
             if page.content is None or self._is_stale(page):
                 await self._refresh(page, scope, receive, send)
-        if page.content is not None:  # otherwise ``_refresh`` has already sent another answer
+        # Without content, the answer was not a page but, say, an error. ``_refresh`` has sent it.
+        if page.content is not None:
             response = page.content.response(request, {RENDERED: str(page.rendered_at)})
             await response(scope, receive, send)
 
@@ -108,8 +116,9 @@ class PollCache:
         renders_at_start = self._renders_in_progress
         try:
             page.content = await self._render(scope, receive, send)
-            # The clock counts all threads. So split its time among concurrent pages, and let no
-            # single measurement raise the cost much.
+            # ``process_time`` counts all threads, so it includes other work. Divide it among the
+            # pages that render at the same time. Also cap it: the estimate may grow by half at
+            # most, and a first one alone must not slow the polls down.
             cost_s = (time.process_time() - began_cpu_s) / max(
                 renders_at_start, self._renders_in_progress
             )

@@ -60,7 +60,8 @@ def render_page(
     Besides ``values`` it sees ``request``, ``now``, ``polled``, ``csrf``, ``user`` and ``may``.
     """
     polled = is_poll(request)
-    # All sessions of a principal share the answer to a poll, so it must have no CSRF value.
+    # A poll is a page's own periodic refresh. All sessions of a user share its cached answer, so
+    # that must not have one session's CSRF value.
     csrf = "" if polled else sessions.get_csrf_value(request.scope)
     common = {
         "request": request,
@@ -69,6 +70,7 @@ def render_page(
         "csrf": csrf,
     }
     principal = request.scope.get(auth.PRINCIPAL)
+    # The server's own token has no ``token`` record, and pages show no user name for it.
     common["user"] = principal.user if principal and principal.token else ""
     common["may"] = lambda permission, project=None: (
         principal is not None and principal.may(Permission[permission], project)

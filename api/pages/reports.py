@@ -54,7 +54,11 @@ def render_standalone_report(report: schemas.Report, at: float) -> str:
 
 
 def sort_members(report: schemas.Report, column: int | None, descending: bool) -> list[MemberRow]:
-    """Return the rows of a sweep's table. Numbers sort by value, and empty cells come last."""
+    """Return (job id, cells) for each row of a sweep's table, sorted by ``column`` if given.
+
+    Each row is a member, which is one job of the sweep. Numbers sort by value. Empty cells, which
+    show "-", come last in either direction.
+    """
     members = report["data"]["members"]
     table = report["tables"][0]
     rows = [*zip(members, table["rows"], strict=True)]
@@ -69,7 +73,7 @@ def sort_members(report: schemas.Report, column: int | None, descending: bool) -
 def _build_sort_key(row: tuple[dict[str, Any], list[str]], column: int) -> tuple[float, str]:
     """Return a key that sorts one cell of a sweep's table: numbers by value, then text."""
     member, cells = row
-    # For these columns, the member has the value itself, which the cell only formats.
+    # The columns of the member's number, cost and step show formatted text, so use the raw values.
     raw_values_by_column = {
         0: member["number"],
         len(cells) - 1: member["cost"],
@@ -92,6 +96,7 @@ def _build_chart(chart: schemas.Chart) -> LineChart:
         for line in chart["lines"]
     ]
     xs = sorted({point.x for each in series for point in each.points})
+    # A chart over a few node counts gets a tick at each of them.
     compares_node_counts = chart["x"] == "nodes" and len(xs) <= MAX_MARKED_POINTS
     x_axis = ChartAxis(chart["x"], ticks=xs if compares_node_counts else ())
     if compares_node_counts or chart["y"] == "milliseconds":

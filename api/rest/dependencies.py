@@ -57,6 +57,7 @@ async def refuse_unknown_params(request: Request) -> None:
     """Refuse unknown query parameters, so that a misspelled one is not silently ignored."""
     known_names = [field.alias for field in request.scope["route"].dependant.query_params]
     message = f"unknown parameter; known here: {', '.join(known_names) or 'none'}"
+    # The error lists ``MAX_PROBLEMS`` names. One more lets it say that there are others.
     unknown_names = list(
         islice((name for name in request.query_params if name not in known_names), MAX_PROBLEMS + 1)
     )

@@ -31,6 +31,7 @@ async def stream_job_events(use_cases: UseCases, job_id: str, since: int) -> Asy
         if new_events:
             sent_at = time.monotonic()
             yield new_events
+        # The job has ended, and all its events are sent.
         elif job.state.final:
             end = {
                 "id": job.id,
@@ -42,6 +43,7 @@ async def stream_job_events(use_cases: UseCases, job_id: str, since: int) -> Asy
             yield format_sse_event("end", end).encode()
             return
         else:
+            # After a long silence, send a comment, so that proxies and clients keep the connection.
             if time.monotonic() - sent_at >= ALIVE_S:
                 sent_at = time.monotonic()
                 yield KEEPALIVE_COMMENT.encode()

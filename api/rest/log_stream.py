@@ -1,5 +1,9 @@
 """Streams a job's logs as text or server-sent events, once or until the job has ended.
 
+An attempt is one placement of the job on nodes, and a generation is one start of all its ranks.
+Each rank has a log per generation, which rotates through several files (its parts). A cursor says
+how far a stream has got: a generation, and a position in the log of each of its ranks.
+
 - Each rank's output is sent once and in order, as a terminal would show it. Invalid UTF-8 becomes
   U+FFFD.
 - Within a generation, the lines of the ranks are merged by time. Lines that are stored later follow
@@ -173,9 +177,12 @@ async def stream_logs(
     attempt = job.attempt
     reloaded_at = time.monotonic()
     sent_at = time.monotonic()
-    # A generation that has just ended may still write output, so it gets one more poll.
+    # When the next generation has begun, output of the current one may still arrive. So we wait one
+    # more poll before we move on.
     has_waited_for_late_output = False
     pool = threads.get_logs_pool(job.spec.checkpoint.storage)
+    # Where to start in each generation. There are several only if a ``tail`` reaches back across
+    # restarts.
     start_cursors = {}
     if not since:
         start_cursors = await pool.run_with_timeout(
@@ -183,6 +190,8 @@ async def stream_logs(
         )
     cursor = since or _oldest_cursor(start_cursors)
     yield _format_job_event("job", job, plain)
+    # Each pass sends the new output of the cursor's generation. If there is none, it moves on to
+    # the next generation, ends the stream, or waits.
     while True:
         expects_more = wanted.follow and not job.state.final
         if expects_more and time.monotonic() - reloaded_at >= JOB_INTERVAL_S:
@@ -199,7 +208,8 @@ async def stream_logs(
                 )
             )
         later_generations = await pool.run_with_timeout(_list_later_generations, logs, cursor)
-        # If nothing more can come in this generation, send its unfinished lines too.
+        # Send unfinished lines too if nothing more can come in this generation: the stream is about
+        # to end, we have already waited for late output, or two later generations have begun.
         flush = not expects_more or has_waited_for_late_output or len(later_generations) > 1
         has_sent = False
         if cursor is not None:
@@ -258,24 +268,29 @@ def _find_start_cursors(
     The result is empty if there are no logs yet. ``tail``: start at the last so many lines of each
     rank, which may span several generations.
     """
-    keys = logs.generations()  # each is (attempt, generation), oldest first
+    generations = logs.generations()  # each is (attempt, generation), oldest first
     if wanted.generation is not None:
-        keys = [
-            (number, generation) for number, generation in keys if generation == wanted.generation
+        generations = [
+            (number, generation)
+            for number, generation in generations
+            if generation == wanted.generation
         ]
-    elif tail is None and keys:
+    elif tail is None and generations:
         # If ``attempt`` has no logs yet, show the newest attempt that has some.
-        newest_logged_attempt, _ = keys[-1]
+        newest_logged_attempt, _ = generations[-1]
         first_attempt = min(attempt, newest_logged_attempt)
-        keys = [(number, generation) for number, generation in keys if number >= first_attempt]
-    if not keys:
+        generations = [
+            (number, generation) for number, generation in generations if number >= first_attempt
+        ]
+    if not generations:
         return {}
     if tail is None:
-        return {keys[0]: LogStreamCursor(*keys[0])}
+        return {generations[0]: LogStreamCursor(*generations[0])}
+    # For a tail, go back from the newest generation until each rank has enough lines.
     ranks = range(world_size) if wanted.rank is None else [wanted.rank]
     missing_lines = dict.fromkeys(ranks, tail)
     cursors: dict[tuple[int, int], LogStreamCursor] = {}
-    for key in reversed(keys[-TAIL_GENERATIONS:]):
+    for key in reversed(generations[-TAIL_GENERATIONS:]):
         cursor = LogStreamCursor(*key)
         cursors[key] = cursor
         for rank, parts in logs.ranks(*key, wanted.rank).items():
@@ -310,6 +325,7 @@ def _read_new_output(
     that is not finished.
     """
     ranks = logs.ranks(cursor.attempt, cursor.generation, only_rank)
+    # The merge holds one block of each rank in memory, so the ranks share a budget.
     share_bytes = ROUND_BYTES // max(1, len(ranks))
     block_bytes = min(max(SMALLEST_BLOCK, share_bytes), LARGEST_BLOCK)
     lines_of_ranks = [
@@ -320,11 +336,14 @@ def _read_new_output(
     batch = []
     batch_size = 0
     for at, rank, text, chunk, end in heapq.merge(*lines_of_ranks, key=itemgetter(0)):  # by time
-        if not plain:  # only events need a position for every line, which is expensive
+        # An event's id is the cursor after its line. Plain text needs no such id, which is
+        # expensive, so there the cursor moves only after each chunk.
+        if not plain:
             cursor.positions[rank] = chunk.position(end)
         formatted = format_line(rank, at, text, cursor) if text else ""
         batch.append(formatted)
-        # An empty text is a skipped piece of a long progress bar, and skipping takes time too.
+        # An empty text is a skipped piece of a long progress bar. Count it as a whole block, so
+        # that we also yield now and then while we only skip.
         batch_size += len(formatted) or block_bytes
         if batch_size >= SEND_BYTES:
             yield "".join(batch).encode()
@@ -352,6 +371,7 @@ def _read_rank_lines(
         line_ends, texts = _split_lines(chunk, flush)
         if line_ends:
             line_times = read_line_times(parts, [chunk.start + end for end in line_ends])
+            # Rotation has deleted the output between the cursor and this chunk.
             if chunk.skipped:
                 yield line_times[0], rank, SKIPPED_NOTE, chunk, 0
             for at, text, end in zip(line_times, texts, line_ends, strict=True):
@@ -372,13 +392,15 @@ def _read_rank_lines(
 def _split_lines(chunk: LogChunk, flush: bool) -> tuple[list[int], list[str]]:
     """Return where each line of a chunk ends, and its text as a terminal would show it.
 
-    An unfinished progress bar counts as a line too, which ends with a carriage return.
+    An unfinished progress bar counts as a line too, which ends with a carriage return. ``flush``:
+    also return a last line of the log that has no newline.
     """
     lines = split_lines(chunk.data, flush and chunk.at_end)
     ends = [*accumulate(map(len, lines))]
     texts = [render_line(line.decode("utf-8", "replace")) for line in lines]
     if lines and not chunk.at_end:  # the next chunk starts with what is left of this one
         return ends, texts
+    # What is left has no newline. If it is a progress bar, take it up to its last carriage return.
     bar_start = ends[-1] if ends else 0
     bar_bytes = count_overwritten_bytes(chunk.data[bar_start:])
     if bar_bytes:

@@ -81,6 +81,8 @@ def describe_body() -> dict[str, Any]:
 async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
     """Yield the validated submission, as a dependency.
 
+    The body is a spec alone, a form with a spec, or a form with a spec and code. Code is kept as a
+    bundle, a zip named by its SHA-256, in a temporary file that lasts until the route has finished.
     Raises HttpError, BadBundleError, Unavailable.
     """
     if body.media_type(request) != body.MULTIPART:
@@ -100,6 +102,8 @@ async def read_submission(request: Request) -> AsyncIterator[JobSubmission]:
         fields.pop("working_dir", None)  # the uploaded code takes its place
         async with stage_code(upload.file) as code:
             spec = await PARSING.run_with_timeout(validate_spec, fields | {"bundle": code.sha256})
+            # All viewers of a job can download its code. So if the job file has a secret value, the
+            # code must not contain that file.
             secret_field = find_written_secret(fields)
             if secret_field:
                 await PARSING.run_with_timeout(

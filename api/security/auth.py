@@ -1,5 +1,9 @@
 """Authenticates, authorizes and audits each request before it is processed.
 
+A principal is the user who sends a request, with their rights. If a request changes something, its
+access rule has an ``action``, which names it in the audit log. ``verifier.refuse`` logs a failed
+login and delays its answer, which slows down guessing.
+
 Invariants
 - Every path needs a token or a session, even an unknown path, except OPEN paths and ASSETS. No URL
   may carry a token.
@@ -139,11 +143,14 @@ class AuthMiddleware:
         try:
             principal_or_refusal = await _identify(request)
             if isinstance(principal_or_refusal, Principal):
+                # Use cases check ``permission`` for each job that they touch, and add ``facts`` for
+                # the audit log.
                 principal = replace(principal_or_refusal, permission=rule.permission, facts={})
                 scope[PRINCIPAL] = principal
                 self._apply_user_limits(request, principal, until_answered)
+                # Refused changes fill the audit log, so each user may cause only so many a minute.
+                # The first request over that limit is still audited, so the log shows the limit.
                 refusals = self._refusals.count(principal, rule.action)
-                # The first request over the limit is still audited, so the log shows the limit.
                 if rule.action and refusals <= MAX_REFUSALS:
                     send = await _audit_request(request, principal, rule, send)
                     until_answered.callback(self._count_refusal, scope, rule.action)
@@ -152,12 +159,14 @@ class AuthMiddleware:
                 # A path without a rule needs an admin. For anyone else, it does not exist.
                 if not rule.is_listed and not principal.may(rule.permission):
                     raise errors.HttpError(404, "no_such_route", "Not Found")
-                principal.require()
+                principal.require()  # raises ForbiddenError if the user lacks the permission
         except REFUSING_ERRORS as error:
             principal_or_refusal = await _build_refusal(request, error)
         if isinstance(principal_or_refusal, Response):
             await principal_or_refusal(scope, receive, send)
             return
+        # The request is allowed, so its body may now be read. The user may lose their rights while
+        # a long response or a slow body is under way, so both are watched.
         with (
             connections.trust_connection(scope, principal.is_admin),
             _cancel_on_revocation(request, principal),
@@ -193,7 +202,11 @@ async def _build_refusal(request: Request, error: Exception) -> Response:
 
 
 async def _identify(request: Request) -> Principal | Response:
-    """Return who sends the request, or the answer that refuses it. Raises Unavailable."""
+    """Return who sends the request, or the answer that refuses it. Raises Unavailable.
+
+    The sender shows a bearer token or a session cookie. A browser without a session is sent to the
+    login form. Anyone else, and a wrong token, gets 401.
+    """
     verifier = credentials.get_verifier(request)
     scheme, _, token = request.headers.get("authorization", "").partition(" ")
     if scheme.lower() == "bearer":
@@ -201,6 +214,7 @@ async def _identify(request: Request) -> Principal | Response:
         if principal:
             return principal
     elif principal := await _find_session_user(request):
+        # Another site can make a browser send our cookie, so a change must come from our own pages.
         if request.method in READ_METHODS or sessions.is_same_origin(request.headers):
             return principal
         detail = "a session permits changes only from KeepStep's own pages; send the token instead"
@@ -239,13 +253,15 @@ async def _identify_issuer(request: Request) -> Principal | Response:
             headers={"WWW-Authenticate": "Bearer"},
         )
     except (RefusedError, Unavailable) as error:
+        # The application's error handlers do not cover middleware. This one handles both errors.
         return cast(Response, await errors.HANDLERS[RefusedError](request, error))
 
 
 async def _find_session_user(request: Request) -> Principal | None:
-    """Return the user of the request's session.
+    """Return the user of the request's session, and note the CSRF value that its forms need.
 
-    Raises Unavailable, but the first admin can still sign out from that error's page.
+    Raises Unavailable if the database is down. The CSRF value is noted before that, so the admin
+    with the server's own token can still sign out from the error page.
     """
     verifier = credentials.get_verifier(request)
     session = verifier.sessions.read(request)
@@ -270,9 +286,10 @@ def _collect_audit_facts(
 async def _audit_request(
     request: Request, principal: Principal, rule: permissions.AccessRule, send: Send
 ) -> Send:
-    """Add the request's entry to the audit log.
+    """Add the request's entry to the audit log, before anything changes. Raises Unavailable.
 
-    Return a ``send`` that adds the outcome before it answers. Raises Unavailable.
+    Return a ``send`` that completes the entry with the response's status, just before the response
+    begins.
     """
     verifier = credentials.get_verifier(request)
     reason = unquote(request.headers.get(REASON_HEADER, ""))[:500]
@@ -295,6 +312,7 @@ async def _audit_request(
 
     async def send_with_outcome(message: Message) -> None:
         if message["type"] == "http.response.start":
+            # ``_count_refusal`` reads this after the response.
             request.scope[STATUS] = message["status"]
             try:
                 await _AUDIT.run(
@@ -339,7 +357,8 @@ def _cancel_on_revocation(request: Request, principal: Principal) -> Iterator[No
     rights change.
     """
     answer_task = asyncio.current_task()
-    # The server's own token cannot be revoked, and ``_recheck_after_body`` covers changes.
+    # ``principal.token`` is None for the server's own token, which cannot be revoked. Requests
+    # that change something are checked by ``_recheck_after_body`` instead.
     if principal.token is None or request.method not in READ_METHODS or answer_task is None:
         yield
         return

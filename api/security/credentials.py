@@ -127,6 +127,7 @@ class CredentialVerifier:
             text = (
                 f"{self._unrecorded} more within a minute; the server's log names their addresses"
             )
+            # Keep a reference, or the task could be garbage collected before it ends.
             self._summary = asyncio.create_task(self._add_failure_entry("", text))
         self._entries_by_address = Counter()
         self._unrecorded = 0
@@ -168,7 +169,10 @@ class ThrottledLog:
         self._summary_timer: asyncio.TimerHandle | None = None
 
     def add(self, address: str) -> None:
-        """Record one occurrence. Needs a running event loop."""
+        """Log the first occurrence of a minute, and count the others for the summary.
+
+        Needs a running event loop.
+        """
         address = address[:45]  # the maximum length of an address; a proxy may forward anything
         if self._summary_timer is None:
             self._log.warning("%s: from %s", self._message, address)

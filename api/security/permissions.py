@@ -99,13 +99,15 @@ class AccessRule(NamedTuple):
 def find_access_rule(method: str, path: str) -> AccessRule:
     """Return what a request needs.
 
-    Paths are matched with the router's own patterns, so that both agree.
+    The first matching entry of ``TABLE`` counts. Paths are matched with the router's own patterns,
+    so that both agree. Without an entry, the request needs an admin.
     """
     is_page = not path.startswith(f"{API}/")
     unprefixed_path = path if is_page else path.removeprefix(API)
     may_be_confirmation = is_page and method == "GET" and CONFIRMATIONS.match(unprefixed_path)
     for rule_method, pattern, (permission, action) in _COMPILED:
-        # A page that asks for confirmation needs the permission of its POST, but changes nothing.
+        # A GET of an action's path shows a page that asks for confirmation. It needs the permission
+        # of that action's POST, but changes nothing, so it is not audited.
         is_confirmation = may_be_confirmation and rule_method == "POST"
         is_head_of_get = method == "HEAD" and rule_method == "GET"
         if not (rule_method == method or is_confirmation or is_head_of_get):

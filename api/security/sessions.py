@@ -41,9 +41,10 @@ class TicketSigner:
         self._clock = clock
 
     def create(self, principal: Principal, current: str | None = None) -> str:
-        """Return a ticket that ends with the principal's token.
+        """Return a ticket for the user, which stops working when the token of their login does.
 
-        It keeps the id ``current`` if that belongs to the same token.
+        The ticket's id is 32 random hex digits, and then the id of that token. ``current``: the id
+        of a ticket to renew. It is kept if it belongs to the same token.
         """
         token_id = principal.token.id if principal.token else ""
         if current and ticket_token_id(current) == token_id:
@@ -91,9 +92,11 @@ class SessionManager(TicketSigner):
             self._verified_sessions = set()
             self._verified_since = self._clock.now()
         session = self.read(request)
-        # The set may be replaced during the query, and a late answer must not enter the new one.
+        # A sign-out during the query replaces the set, to forget what was verified. Hold on to the
+        # old set, so that our outdated answer cannot enter the new one.
         verified_sessions = self._verified_sessions
         if session is not None and session not in verified_sessions:
+            # Signing out marks the session's ticket as used in the database.
             has_signed_out = await THREADS.run_with_timeout(self._store.is_ticket_used, session)
             if has_signed_out:
                 return None

@@ -86,7 +86,8 @@ class OidcProvider:
     async def redirect_to_provider(self, request: Request) -> Response:
         """Send the browser to the provider. Raises Unavailable."""
         base_url = request.base_url
-        # A client that fakes this only breaks its own login.
+        # Behind a proxy that ends TLS, the browser must come back with https. A client that fakes
+        # this header only breaks its own login.
         if request.headers.get("x-forwarded-proto") == "https":
             base_url = base_url.replace(scheme="https")
         callback = f"{(self._public_url or str(base_url)).rstrip('/')}{SINGLE_SIGN_ON}/callback"
@@ -104,8 +105,8 @@ class OidcProvider:
 
         Raises SignInError.
         """
-        # authlib reports an error before it checks the state, so any link could put its text on our
-        # page.
+        # Check first that this browser has begun the sign-in. authlib reports an error from the URL
+        # before it checks OAuth's state, so any link could put its own text on our page.
         if not await self._client.framework.get_state_data(
             request.session, request.query_params.get("state")
         ):
@@ -116,6 +117,7 @@ class OidcProvider:
             claims: dict[str, Any] = dict(token["userinfo"])
             if "email" not in claims:  # the ID token lacks it, so ask the userinfo endpoint
                 user_info = await self._client.userinfo(token=token)
+                # Accept that answer only if it is about the same user.
                 if user_info["sub"] == claims["sub"]:
                     claims = dict(user_info)
         except Exception as error:  # authlib and its two libraries each have their own errors
@@ -126,6 +128,8 @@ class OidcProvider:
         email = claims.get("email")
         if not isinstance(email, str) or not email.isascii() or "@" not in email:
             raise SignInError("the provider named no email address")
+        # If the provider does not say whether it has verified the address, the setting
+        # oidc_trust_email decides.
         if claims.get("email_verified", self._trusts_email) not in (True, "true"):
             raise SignInError(f"the provider has not verified the address {email[:200]}")
         return email.lower()

@@ -57,6 +57,7 @@ def guard_port(listener: socket.socket) -> Iterator[list[int]]:
     listener_host, port = listener.getsockname()[:2]
     hosts = []
     if os.geteuid() == 0:
+        # A client of ``localhost`` may try IPv4 or IPv6, so guard both.
         ipv6_host = "::" if listener_host in WILDCARDS else "::1"
         hosts = [listener_host, "127.0.0.1", ipv6_host]
     with ExitStack() as stack:
@@ -82,15 +83,18 @@ def guard_port(listener: socket.socket) -> Iterator[list[int]]:
 
 
 def _bind_guard(guard: socket.socket, address: tuple[str, int]) -> None:
-    # Many containers lack ::1, but a job could still listen at ::
+    """Bind a guard so that only sockets of our own user can share its port. Raises OSError."""
+    # Bind even to an address that this machine lacks. Many containers have no ::1, but a job could
+    # still listen at the wildcard address ::.
     guard.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, True)
     guard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, True)
     try:
-        # Try without SO_REUSEADDR first. If all sockets of a port bind with it, the kernel may
-        # skip its check for later ones.
+        # Try without SO_REUSEADDR first. If all sockets of a port have bound with that option, the
+        # kernel may let later ones bind without checking for a conflict.
         guard.bind(address)
     except OSError:
-        # Closed connections of an older release may still hold the port.
+        # Closed connections of an older release may still hold the port. Use the option just for
+        # this bind, because it would also let other users bind there.
         guard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, True)
         guard.bind(address)
         guard.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, False)

@@ -73,6 +73,8 @@ class HttpServer(uvicorn.Server):
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Start to listen, unless another server already does, and then call ``ready``."""
         for listener in sockets or ():
+            # ``_reserve_port`` has turned sharing off, but closed connections of a previous server
+            # may still hold the port.
             _set_port_sharing(listener, shared=True)
             with _explain_listen_errors(*listener.getsockname()[:2]):
                 listener.listen(connections.KERNEL_BACKLOG)
@@ -103,6 +105,7 @@ class HttpServer(uvicorn.Server):
         loop = asyncio.get_running_loop()
         wake_up = asyncio.Event()
         self._wake = partial(loop.call_soon_threadsafe, wake_up.set)
+        # ``on_tick(0)`` renews the header, and returns True when the server must exit.
         while not await self.on_tick(0):
             loop.call_later(DATE_HEADER_INTERVAL_S, wake_up.set)
             await wake_up.wait()
@@ -137,16 +140,20 @@ def serve(
         stack.enter_context(server_record.hold_state_lock(settings.state_dir, process_name))
         stack.enter_context(_handle_stop_signals(servers))
         if settings.cluster_host:
+            # Other machines are to join, so fail now if they could not reach us at this address.
             resolve_host(settings.cluster_host)
         listener = stack.enter_context(_reserve_port(settings))
         settings = ensure_certificate(settings)
         _log_to_file(settings.state_dir / f"{process_name}.log")
+        # These sockets keep other users off our port. The built-in cluster gets them, and holds
+        # them while the server is down.
         guard_fds = stack.enter_context(port_guard.guard_port(listener))
         tls_options = _tls_options(settings)
         if not tls_options:
             _warn_if_open(listener)
         token = access_token(settings)
         address = _format_url(settings.host, listener, "https" if tls_options else "http")
+        # The control plane is all that stands behind the routes: database, cluster and reconciler.
         control = stack.enter_context(
             bootstrap.run_control_plane(
                 settings,
@@ -158,6 +165,7 @@ def serve(
                 say=say,
             )
         )
+        # This admits the machines that run `keepstep join`.
         gate = JoinGate(
             settings,
             control,
@@ -167,6 +175,7 @@ def serve(
         )
 
         def announce() -> None:
+            """Publish our address in the state folder for local clients, and call ``ready``."""
             certificate = (
                 str(settings.tls_certificate.absolute()) if settings.tls_certificate else ""
             )
@@ -253,10 +262,11 @@ def _reserve_port(settings: ServerSettings) -> Iterator[socket.socket]:
             settings.host, settings.port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )[0]
         listener = socket.socket(family, socket.SOCK_STREAM)
+        # Closed connections of a previous server must not keep us from binding.
         _set_port_sharing(listener, shared=True)
         try:
             port_guard.bind_beside_guards(listener, address)
-            # Otherwise another user could listen on this port before we do.
+            # We listen only much later. With sharing on, another user could do so first.
             _set_port_sharing(listener, shared=False)
         except OSError:
             listener.close()
@@ -296,6 +306,7 @@ def _tls_options(settings: ServerSettings) -> dict[str, Any]:
             "give both in PEM format, and the key without a password"
         )
         raise SettingsError(text) from error
+    # Our own protocol class does the TLS, so that connections count during their handshake too.
     return {"http": partial(TlsConnection, context, handshakes={})}
 
 

@@ -75,11 +75,12 @@ class TlsConnection(SSLProtocol):
 
 
 def ensure_certificate(settings: ServerSettings) -> ServerSettings:
-    """Return settings that name a certificate, if other machines join this server.
+    """Return settings that name a certificate, and create one if the server needs it.
 
-    Needs the lock of the state folder. Clients pin the certificate, so it lasts as long as the
-    host. Its key is not derived from Ray's token. Every node has that token, and must not be
-    able to pass for the server.
+    It needs one if other machines join it and the admin has set none. Clients trust exactly this
+    certificate, so it is reused for as long as the host stays the same. Its key is random, and not
+    derived from Ray's token: every node has that token, and must not be able to pass for the
+    server. The caller must hold the lock of the state folder.
     """
     if settings.cluster_host is None or settings.tls_certificate is not None:
         return settings
@@ -88,7 +89,8 @@ def ensure_certificate(settings: ServerSettings) -> ServerSettings:
     host = alternative_name(settings.cluster_host.encode("idna").decode())
     if not (key_path.exists() and _matches_host(certificate_path, host)):
         key = ec.generate_private_key(ec.SECP256R1())
-        certificate_path.unlink(missing_ok=True)  # or a crash would leave it beside another key
+        # Remove the old certificate first, or a crash could leave it beside the new key.
+        certificate_path.unlink(missing_ok=True)
         replace_private(
             key_path, key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         )

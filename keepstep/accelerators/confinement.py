@@ -1,6 +1,10 @@
 """Keeps a job's variables from selecting GPUs that the job was not given.
 
 PURE. A script can still change its own environment.
+
+``job_env`` has the variables from the job's spec. ``agent_env`` is the environment of the job's
+agent on a node, in which Ray lists the job's GPUs. The keys of ``NO_GPUS`` are the vendors'
+variables for such a list, like CUDA_VISIBLE_DEVICES. Its values select no GPU.
 """
 
 from __future__ import annotations
@@ -33,10 +37,12 @@ def confine_variables(
     job_env: Mapping[str, str], gpu_count: int, agent_env: Mapping[str, str]
 ) -> dict[str, str]:
     """Return a job's variables, changed so that they choose only among its own GPUs."""
+    # Drop the variables that could reach other GPUs, and that we cannot translate.
     ignored = _RENUMBERING | (agent_env.keys() & _OTHER_SELECTORS)
     confined = {name: value for name, value in job_env.items() if name not in ignored}
     assigned = assigned_gpus(gpu_count, agent_env)
-    if assigned:  # else the job sees all GPUs anyway
+    # If Ray has listed no GPUs, the job sees all of them anyway, so its lists stay as they are.
+    if assigned:
         own_gpus = _split_gpu_list(listed_gpus(assigned))
         for name in confined.keys() & NO_GPUS.keys():
             chosen_gpus = _choose_gpus(_split_gpu_list(confined[name]), own_gpus)
@@ -51,6 +57,7 @@ def confinement_caveat(job_env: Mapping[str, str], gpu_count: int) -> str:
     """
     positions = set(map(str, range(gpu_count)))
     for name, value in job_env.items():
+        # ``NUMBERING`` has the values that we want anyway, such as CUDA_DEVICE_ORDER=PCI_BUS_ID.
         if name in _RENUMBERING and value != NUMBERING.get(name):
             return (
                 f"KeepStep ignores {name}, because it could select the GPUs of other jobs. "

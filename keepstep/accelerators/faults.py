@@ -26,7 +26,12 @@ class GpuFaultMatch(NamedTuple):
 
 
 def find_fault(text: str) -> GpuFaultMatch | None:
-    """Return the error in ``text`` that explains the others, or None if it has no known one."""
+    """Return the error in ``text`` that explains the others, or None if it has no known one.
+
+    One error often causes others, so we try the known texts in the order of ``GpuFault``, which has
+    causes before their effects. A text counts only with the context that its pattern demands, such
+    as "CUDA error: " before it.
+    """
     for error, pattern in _ERRORS_BY_PRIORITY:
         if error.text not in text:
             continue

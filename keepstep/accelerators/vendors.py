@@ -120,9 +120,10 @@ def listed_gpus(env: Mapping[str, str]) -> str:
 
 
 def identify_gpus(vendor: GpuVendor, env: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the GPUs that ``env`` selects, as numbers or UUIDs.
+    """Return the GPUs that ``env`` selects, as numbers or UUIDs ("GPU-...").
 
-    Leave out numbers that may differ from those of the vendor's probe.
+    The node's health probe must mean the same GPU by each name. So leave out numbers, unless
+    ``env`` has the variables that make programs number the GPUs as the probe does.
     """
     names = [name.strip() for name in env.get(vendor.visible, "").split(",")]
     same_order = all(env.get(name) == value for name, value in vendor.numbering)

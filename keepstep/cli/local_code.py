@@ -15,9 +15,10 @@ if TYPE_CHECKING:
 
 
 def describe_old_code(retry: Job) -> str | None:
-    """Return a remark for a retry that got no new code.
+    """Return a remark that a retry runs the old job's code, because the user has sent no new code.
 
-    Return None if it has no code, or if the current folder has the same.
+    Return None if the job has no code, or if the current folder has the same. The spec's "bundle"
+    is the SHA-256 of the job's packed code.
     """
     job_sha256 = retry["spec"]["bundle"]
     if job_sha256 is None:

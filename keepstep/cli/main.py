@@ -108,6 +108,8 @@ def insert_separator(
     Raises BadInput if our options are mixed with the program's words, because a script may have its
     own `--gpus` or `-d`.
     """
+    # Sort the words into arguments and options. The program is the first argument after the leading
+    # ones, and each option after it could be ours or the program's.
     argument_positions: list[int] = []
     options_after_program: list[str] = []
     has_argument_after_option = False
@@ -126,6 +128,8 @@ def insert_separator(
     # If only our own options follow, at the very end, the program has none and needs no `--`.
     if our_options == options_after_program and not has_argument_after_option:
         return words, our_options
+    # Otherwise the program has options or words of its own. If some of ours are among them, that is
+    # ambiguous.
     program_position = argument_positions[leading_arguments]
     if our_options:
         raise BadInput(
@@ -320,10 +324,12 @@ def main() -> None:
     """Run the command line and exit with its code."""
     terminal.guard_streams()
     atexit.register(gc.freeze)  # or Python would scan all modules for garbage when it exits
+    # Errors must be JSON even if parsing fails, so look for the option ourselves.
     as_json = "--json" in takewhile(lambda word: word != "--", sys.argv)
     try:
         chosen_app = _choose_app(sys.argv[1] if len(sys.argv) > 1 else "")
-        # In standalone mode, typer prints usage errors itself, as text.
+        # In standalone mode, typer prints usage errors itself, as text. For JSON, it must raise
+        # them instead.
         sys.exit(chosen_app(standalone_mode=not as_json))
     except ClientError as error:
         _exit_with_error(error, as_json)

@@ -97,11 +97,12 @@ def _read_from_environment(name: str) -> str:
             f"has no value, and the environment variable {variable} is not set; "
             f"export {variable}, or write {name}=VALUE"
         )
+    # In `env`, a $ would expand a variable, so escape it.
     return escape_dollars(os.environ[variable]) if section == "env" else os.environ[variable]
 
 
 def _find_text_type(name: str) -> type | None:
-    """Return str, list or dict if the field holds text, or else None."""
+    """Return str, list or dict if the field is a text or a collection of texts, or else None."""
     if name.startswith(("env.", "secrets.", "labels.", "resources.node_labels.")) or name in (
         "sweep.metric.name",
         "restart.resume.when",
@@ -124,6 +125,7 @@ def _parse_value(name: str, text: str) -> Any:
     if text_type is str and text != "null" and not QUOTED.fullmatch(text):
         return text
     try:
+        # In a field for text, ``_TextLoader`` keeps a value such as 1e-4 or true as text.
         value = yaml.load(text, RestrictedYamlLoader if text_type is None else _TextLoader)
     except yaml.YAMLError as error:
         if text_type is str:

@@ -66,6 +66,7 @@ def export_job(
 
     Raises BadInput and the errors of the client.
     """
+    # Check the output path first, so that a bad one fails before the long download.
     with _as_bad_input():
         target = resolve_export_path(output, options.part, options.format)
     # Use the id from here on, because a name may soon mean another job.
@@ -85,7 +86,8 @@ def export_job(
     with make_scratch_folder(target) as scratch:
         try:
             tar = client.download_checkpoint(job, step, scratch)
-        except ServerDown as error:  # the server breaks off at a damaged file
+        except ServerDown as error:
+            # The server breaks a download off at a damaged file, which looks like an outage.
             text = (
                 f"{error.what}; if this happens again, check for damage with `keepstep "
                 f"checkpoints verify {job} {step}`"

@@ -110,12 +110,15 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
     def _post_job(self, path: str, job: LoadedJobSpec, key: str | None) -> Any:
         """Post a job spec, together with its code unless the server already has that.
 
-        ``key`` is the request's Idempotency-Key.
+        ``job.upload`` lists the files of the code. They are packed into a bundle, which the server
+        knows by its SHA-256. ``key`` is the request's Idempotency-Key.
         """
         if job.upload is None:
             return self._server.post(path, job.spec, key, idempotent=True)
         from keepstep.client.submission.bundle import pack_survey
 
+        # Send the ignore rules that have left files out, so that the server can explain a missing
+        # file.
         spec = job.spec | {"left_out": job.upload.rules()}
         bundle = pack_survey(job.upload)
         with bundle.file:
@@ -146,6 +149,8 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         changed = dict(changes or {})
         if working_dir is not None and changed.get("bundle") is not None:
             raise BadInput("working_dir: give either working_dir or bundle, not both")
+        # Turn a path into the list of its files to upload. The command line passes such a list
+        # itself.
         if isinstance(working_dir, Path | str):
             from keepstep.client.submission import job_file
 
@@ -377,6 +382,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
                 if not is_in_outage and on_outage is not None:
                     on_outage(error)
                 is_in_outage = True
+                # Reconnect after this pause, and continue after the last event that we got.
                 pause_s = error.after_s
             time.sleep(pause_s)
 
@@ -549,6 +555,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         ``target``: a file or a folder; None: JOB-step-STEP.tar in the current folder. Every byte is
         verified on the way. Raises ServerDown, and leaves no file, if one is damaged.
         """
+        # The file's name needs the step as a number.
         if step == "latest":
             step = self._server.get(_job_path(job, "checkpoints", step))["step"]
         name = f"{job.replace('/', '_')}-step-{step}.tar"
@@ -563,7 +570,9 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         if target and file.is_dir():
             file /= default_name
         partial_file = file.with_name(f".{file.name}.part")
-        partial_file.unlink(missing_ok=True)  # a job can guess this name, and plant a link
+        # In a shared folder, a job could guess this name and plant a link to one of our files. So
+        # remove whatever is there, and create the file exclusively.
+        partial_file.unlink(missing_ok=True)
         try:
             with partial_file.open("xb") as into:
                 self._server.download(path, into)
@@ -609,6 +618,8 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
         ``options``: more fields of the spec's section ``study``. Only the kind "compare" takes
         several jobs. It uploads the code of all but the first now. Raises BadInput.
         """
+        # The study is the first job with a section `study`, which holds the specs of the other
+        # jobs.
         first, *others = _read_compared_jobs(jobs) if len(jobs) > 1 else map(_read_job, jobs)
         other_specs = []
         secrets = dict(first.spec.get("secrets") or {})
@@ -672,6 +683,7 @@ class Client(NodeClient, AccountClient, ReceiverClient, UploadClient):
             page = self._server.get(
                 "/usage", limit=min(missing_count, PAGE), cursor=report["next_cursor"], **query
             )
+            # Each page has the totals of all groups, so only the items need joining.
             report = page | {"items": report["items"] + page["items"]}
         return cast("UsageReport", report)
 

@@ -156,17 +156,21 @@ def find_server(
     requested_origin = _normalize_address(address) if address else None
     if address and token:
         return ServerAddress(address, token, find_certificate(folder, address))
+    # Use what `keepstep login` has stored, unless the address names another server.
     login = _read_stored_login(folder)
     if login is not None and requested_origin in (None, _normalize_address(login.address)):
         return ServerAddress(
             login.address, token or login.token, find_certificate(folder, login.address)
         )
+    # What remains is the server of this state folder, which has left a record with its address and
+    # token. That token must not go to any other address.
     record = read_server_record(folder)
     if requested_origin and not _is_own_server(requested_origin, record):
         raise SettingsError(
             f"KEEPSTEP_TOKEN: is not set; set it to the token of the server at {address}. "
             f"The token in {folder} is for another server, so it is not sent there"
         )
+    # `keepstep join` has written this file.
     if record is None and (folder / MEMBERSHIP_FILE).exists():
         remedy = "run this command on the first machine, or sign in here with `keepstep login URL`"
         raise ServerDown("this machine is a node, and has no login for its server", remedy=remedy)

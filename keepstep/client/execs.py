@@ -66,6 +66,8 @@ class ExecHandle:
 
     def write(self, data: bytes) -> None:
         """Send input, and wait until the command has accepted it."""
+        # The command may accept only a part. Each answer says how much of all input it has, so send
+        # the rest from there.
         start_offset = self._accepted_bytes
         while unsent := data[self._accepted_bytes - start_offset :]:
             encoded = b64encode(unsent[:CHUNK_BYTES]).decode()
@@ -88,13 +90,17 @@ class ExecHandle:
         return int(_retry_during_outage(self._server.post, f"{self._path}/input", body)["accepted"])
 
     def _send_controls_and_heartbeats(self) -> None:
-        """Send signals, and keep the command alive while its output is not read."""
+        """Send the queued interrupts and resizes, and a heartbeat whenever there are none.
+
+        The node kills a command whose client is silent for ``EXEC_LEASE_S``. Without heartbeats,
+        that would happen whenever the caller pauses in reading the output.
+        """
         with contextlib.suppress(ClientError):  # ``output`` reports it
             while True:
                 try:
                     body = self._control_messages.get(timeout=EXEC_LEASE_S / 5)
                 except queue.Empty:
-                    body = {}  # an empty message only renews the lease
+                    body = {}  # the heartbeat
                 if body is None:
                     return
                 self._post_input(body)

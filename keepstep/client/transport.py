@@ -54,6 +54,7 @@ def build_ssl_context(address: str, certificate: str = "") -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # it trusts no one yet
     if certificate:
         context.check_hostname = False
+        # Let a certificate be trusted by itself, even if an authority has signed it.
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
         chain = Path(certificate).read_text("ascii", "ignore")
         # Trust only the first certificate in the file, not its issuers.
@@ -73,12 +74,13 @@ class HttpTransport:
 
     def __init__(self, address: str, token: str, certificate: str = "", reason: str = "") -> None:
         self.address = address
-        # A proxy from the environment may not reach a server that is on this machine, or that has
-        # its own certificate.
+        # Ignore the environment's proxy for a server that is on this machine or has its own
+        # certificate, because the proxy may not reach it.
         connects_directly = bool(certificate) or urlsplit(address).hostname in LOOPBACK
         self._proxy_variables = [] if connects_directly else _list_set_variables(PROXY_VARIABLES)
         headers = {"Authorization": f"Bearer {token}"}
         if reason:
+            # The user's reason for a change, for the server's audit log.
             headers[REASON_HEADER] = quote(reason[:500], errors="replace")
         try:
             self._http = httpx.Client(
@@ -100,6 +102,7 @@ class HttpTransport:
                 "correct or unset it"
             ) from error
         except (httpx.InvalidURL, ValueError, ImportError) as error:
+            # A URL is bad, or a proxy needs a package that is not installed.
             names = ", ".join(self._proxy_variables) or "KEEPSTEP_SERVER"
             raise SettingsError(
                 f"{names}: {_first_sentence(error)}; "
@@ -205,6 +208,7 @@ class HttpTransport:
             while chunk := file.read(CHUNK):
                 yield chunk
 
+        # Retry here and not in ``_send``, because each try needs a new iterator over the file.
         for attempt in range(TRIES):
             is_last_try = attempt == TRIES - 1
             try:
@@ -273,6 +277,7 @@ class HttpTransport:
                     response = self._http.request(method, PREFIX + path, **request)
             except ServerDown as error:
                 may_have_arrived = may_have_arrived or not error.nothing_listens
+                # We give up, and cannot know whether the change was made. The user must learn that.
                 if is_last_try and may_have_arrived and method in ("POST", "DELETE"):
                     raise ServerDown(
                         f"{error.what}; the server may have carried out the request anyway; "

@@ -31,6 +31,7 @@ def split_command(text: str) -> list[str]:
     joined = _LITERAL_TEXT.sub(
         lambda match: "" if match[0] == "\\\n" else match[0], text.lstrip().rstrip("\n")
     )
+    # Blank out quoted and escaped text first, because its characters mean nothing to a shell.
     needs_shell = _SHELL_SYNTAX.search(_LITERAL_TEXT.sub("-", joined))
     if needs_shell:
         return [*SHELL, text]
@@ -45,7 +46,9 @@ def split_command(text: str) -> list[str]:
 def add_arguments(command: Sequence[str], arguments: Sequence[str]) -> list[str]:
     """Return the command with more arguments for its program.
 
-    Raises ValueError if it is a line of shell that has no place for them.
+    They go to the end of an ordinary command. For `bash -c LINE`, they become the shell's arguments
+    if LINE passes those on with "$@", and are otherwise appended to LINE. Raises ValueError if it
+    is a line of shell that has no place for them.
     """
     position = _find_shell_line(command)
     if position is None or not arguments:

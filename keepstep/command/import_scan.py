@@ -83,6 +83,11 @@ class ImportScan:
     def _read_source(
         self, source: str | bytes, path: Path | None, in_blocks: bool
     ) -> Iterator[ImportAction]:
+        """Yield the actions of one source text, and follow its imports of the program's own files.
+
+        ``path`` is None for the code of ``python -c``. An action of the kind "unknown" may affect
+        later imports in a way that the scan cannot follow.
+        """
         self._source_texts.append(
             source.encode(errors="replace") if isinstance(source, str) else source
         )
@@ -161,6 +166,8 @@ def _environment_assignments(node: ast.AST) -> Iterator[tuple[str, str, str | No
     Only names that are string literals count. ``kind`` is "set", or "default" for ``setdefault``.
     ``value`` is None unless it is a string literal.
     """
+    # There are three forms: `os.environ[name] = value`, a call of `putenv` or `setdefault`, and
+    # `os.environ.update` with keywords or a dict.
     if isinstance(node, ast.Assign):
         for target in node.targets:
             if isinstance(target, ast.Subscript) and _is_environ(target.value):
@@ -194,8 +201,10 @@ def _has_unknown_effect(node: ast.AST) -> bool:
     environment variables that ``_environment_assignments`` cannot name.
     """
     match node:
+        # `del os.environ[...]` or `os.environ |= ...`
         case ast.Subscript(value=owner, ctx=ast.Del()) | ast.AugAssign(target=owner):
             return _is_environ(owner)
+        # `os.environ[name] = ...` with a computed name
         case ast.Subscript(value=owner, slice=key, ctx=ast.Store()):
             return _is_environ(owner) and not _string_literal(key)
         case ast.Call(func=ast.Attribute(value=owner, attr="update" | "setdefault" | "pop")):

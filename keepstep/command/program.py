@@ -55,6 +55,7 @@ class PythonProgram:
         """Run the program in this process as ``__main__``, the way the interpreter would."""
         main = type(sys)("__main__")  # pickle and multiprocessing look up classes in it
         main.__dict__.update(__builtins__=sys.modules["builtins"])
+        # These versions give ``__main__`` an empty dict of annotations.
         if sys.version_info < (3, 14):
             main.__annotations__ = {}
         sys.modules["__main__"] = main
@@ -69,6 +70,8 @@ class PythonProgram:
         elif self.kind == "module" or _holds_modules(self.argv[0]):
             import runpy
 
+            # The interpreter calls the same function for `-m`, and for a folder or zip archive. Its
+            # second argument makes it put the module's path into ``sys.argv[0]``.
             is_module = self.kind == "module"
             module_name = self.argv[0] if is_module else "__main__"
             runpy._run_module_as_main(module_name, is_module)  # type: ignore[attr-defined]
@@ -106,6 +109,7 @@ def parse_python(command: list[str], python: str = sys.executable) -> PythonProg
         if not attached_value and not remaining_words:
             return None
         value = attached_value or remaining_words.pop(0)
+        # -m and -c end Python's options. -W and -X take a value, and more options may follow.
         if letter in KINDS:
             if has_switches:
                 flags.append(switches)
@@ -145,6 +149,7 @@ def run_program(program: PythonProgram, report_error: "Callable[[BaseException],
     ``report_error`` is called with the exception that ended it.
     """
     rank_pid = os.getpid()
+    # A project's package named `api`, for example, must win over the one of KeepStep's server.
     sys.meta_path.insert(0, ProjectPackages)  # type: ignore[arg-type]
     try:
         program.execute()
@@ -161,8 +166,8 @@ def run_program(program: PythonProgram, report_error: "Callable[[BaseException],
         _print_traceback(error)
         if os.getpid() == rank_pid:  # not in a child that the script forked
             report_error(error)
-    # Tell the exit handlers about the failure. If none has imported that module, none needs to
-    # know.
+    # Exit handlers cannot see the exit code, so record a failure for them in ``exit_status``. If
+    # that module is not loaded, no handler needs to know.
     exit_status = sys.modules.get("keepstep.common.exit_status")
     if code and exit_status is not None:
         exit_status.mark_failed(code)
@@ -179,6 +184,7 @@ class ProjectPackages:
     def find_spec(name: str, path: object = None, target: object = None) -> object:
         if path is not None or name not in SERVER_PACKAGES:
             return None
+        # The server's packages lie beside `keepstep`, so search everywhere but there.
         keepstep_install_folder = os.path.dirname(
             os.path.dirname(os.path.dirname(os.path.realpath(__file__)))
         )
@@ -240,6 +246,8 @@ def _main() -> int:
     # The interpreter's options stand between its name and this file.
     flags = sys.orig_argv[1 : -len(sys.argv)]
     facts, interpreter, kind, *argv = sys.argv[1:]
+    # Copy the variables now: the error report masks the secrets in them, and the script may remove
+    # some.
     environment = dict(os.environ)
     return run_program(
         PythonProgram(interpreter, flags, kind, argv),

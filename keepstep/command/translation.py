@@ -99,6 +99,7 @@ class LaunchCommand:
 
         ``gpus`` is the number per node. Raises BadCommand.
         """
+        # accelerate counts the ranks of all nodes. The other tools count those of one node.
         total = self.options.get("num_processes")
         if total:
             if not total.isdecimal() or int(total[:_MAX_DIGITS]) % nodes:
@@ -185,6 +186,7 @@ def parse_launch(framework: str, command: Sequence[str]) -> LaunchCommand | None
     remaining_words = list(words)
     options = {}
     known_options = f"{tool.nodes} {tool.per_node} {tool.switches} {tool.ignored or ''}".split()
+    # Only accelerate has no list of ignored options, because its own parser checks them later.
     accepts_any_option = tool.ignored is None
     while remaining_words and remaining_words[0].startswith("-"):
         word = remaining_words.pop(0)

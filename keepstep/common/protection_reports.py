@@ -1,4 +1,9 @@
-"""Reports a rank's protection to its agent, and refuses a level below the job's minimum."""
+"""Reports a rank's protection to its agent, and refuses a level below the job's minimum.
+
+The protection level says from where a job goes on after a failure: from snapshots, from the
+script's own checkpoints, or from the start. A rank writes a report only while it has less than
+snapshots. A "trainer" is the training loop of Keras, Lightning or Transformers.
+"""
 
 from __future__ import annotations
 
@@ -71,6 +76,7 @@ def require_protection(report: ProtectionReport) -> None:
     ``report`` describes the level that it gets. Raises ProtectionTooLow.
     """
     environment = read_environment()
+    # There is no minimum outside a job, and the listed threads have already been checked.
     if environment.shm is None or threading.get_native_id() in unprotected_thread_ids:
         return
     files = NodeFiles(environment.shm)
@@ -79,9 +85,11 @@ def require_protection(report: ProtectionReport) -> None:
         status = status_page.read()
         has_reported_level = files.protection(rank).exists()
         has_restored = is_reporting(status) and status.restored_at
+        # KeepStep knows this training, unless these signs come from a trainer that has returned.
         if (has_reported_level or has_restored) and not status.has_left_trainer:
             return
-        # After an earlier training, the job still shows that one's level, so always replace it.
+        # After an earlier training, the job still shows that training's steps and level. So take
+        # back its claim to report steps, and publish the new level even if the job allows it.
         follows_training = status.has_left_trainer or status.phase is RankPhase.DONE
         if follows_training:
             status_page.detach()

@@ -2,6 +2,9 @@
 repeat the whole loop?
 
 A name counts by the object that it holds, never by its spelling.
+
+A "stage" is one of a job's trainings, and begins with ``run.restore``. The "parts" are the objects
+that the script passes to that call. ``variables`` are those of the running frame, by name.
 """
 
 from __future__ import annotations
@@ -100,6 +103,8 @@ def find_step_loops(
     for call in calls:
         source, enclosing = _read_statement_path(call)
         file_name = os.path.basename(call.file)
+        # Walk outward from the call. At each level, collect the work that follows it in the same
+        # block, because a restart from this step would skip that work. Each loop gets the first.
         for parent, child in reversed(list(pairwise(enclosing))):
             for statement in _siblings_after(parent, child):
                 for node in ast.walk(statement):
@@ -176,6 +181,7 @@ def _has_fixed_length(
             code, derived_names, variables, parts
         )
 
+    # Follow the assignments in the order of the source, to find the names derived from those.
     assignments = [
         node
         for node in ast.walk(module)
@@ -184,6 +190,8 @@ def _has_fixed_length(
     for assignment in sorted(assignments, key=lambda node: node.lineno):
         if assignment.value and depends_on_restore(assignment.value):
             derived_names.update(_assigned_names(assignment))
+    # A restored value may also shorten the loop through an inner ``while``, or an ``if`` that
+    # breaks, continues or returns.
     jump_conditions = [
         node.test
         for node in ast.walk(loop)

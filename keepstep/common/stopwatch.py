@@ -70,8 +70,10 @@ class StepStopwatch:
 
         @wraps(function)
         def call(*args: Any, **options: Any) -> T:
+            # Asking for a batch also shows the agent that the rank does not hang.
             if part == DATA_WAIT:
                 PROGRESS.batch_wanted()
+            # Inside another part, the time already counts for that one.
             if self._current_part is not None or get_ident() != self._training_thread:
                 return function(*args, **options)
             self._current_part = part
@@ -119,6 +121,7 @@ class StepStopwatch:
             unassigned_s = now - self._last_step_ended_at
             totals[_STEP_COUNT] += 1
             totals[_TOTAL_SECONDS] += unassigned_s
+        # Hand out the step's time to its parts, but never more than the step has taken.
         while seconds_by_part:
             part, seconds = seconds_by_part.popitem()
             seconds = min(seconds, unassigned_s)  # a GPU's waits may overlap those of its host

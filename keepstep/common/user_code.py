@@ -66,6 +66,7 @@ def note_trainer_caller(library: str) -> None:
     ``find_calls`` can then include that package's frames, so that its trainings count as different
     stages. In all other respects, the package still counts as a library.
     """
+    # Find the first frame outside KeepStep, which has called the trainer.
     frame = sys._getframe(1)
     while frame.f_back and frame.f_code.co_filename.startswith(_KEEPSTEP_FOLDER):
         frame = frame.f_back
@@ -177,7 +178,9 @@ def _copy_locals(frame: FrameType) -> dict[str, Any] | None:
         return None
     frame_dict = frame.f_locals
     variables = dict(frame_dict)
-    # Compared with our fresh copy, it has one more reference if only the frame holds it too.
+    # Our read has left the variables in the frame's dict. Remove them again, unless the script or a
+    # debugger uses that dict. If only the frame holds it besides us, it has exactly one more
+    # reference than our fresh copy.
     is_unused_by_script = sys.getrefcount(frame_dict) == sys.getrefcount(variables) + 1
     if is_unused_by_script and frame.f_trace is None:
         for name in (*code.co_varnames, *code.co_cellvars, *code.co_freevars):

@@ -1,9 +1,14 @@
-"""Follows the batches of one source from its hands to the training loop, so that a snapshot saves
-the position of training.
+"""Follows the batches of one source to the training loop, so that a snapshot saves the position of
+training.
 
-``thread_handover`` tells which batch has reached the training thread.
-``prefetch_depth`` tells how many of those still wait in a prefetcher. If neither
-can tell, snapshots wait a few steps. After that, the job gets a warning.
+A source, such as a loader, "hands out" a batch when it produces it. A "pass" is one iteration over
+the source. A prefetcher may hold batches that training has not used yet, so training "lags" behind
+the source. The "depth" is the number of batches that have reached the training thread, but still
+wait in a prefetcher at the end of a step.
+
+``thread_handover`` tells which batch has reached the training thread, and ``prefetch_depth`` tells
+the depth. If they cannot tell, the position is a guess, and snapshots wait a few steps. After that,
+the job gets a warning.
 """
 
 from __future__ import annotations
@@ -99,7 +104,11 @@ class BatchTracker:
 
     @property
     def may_clear_up(self) -> bool:
-        """Whether the position is a guess that the next steps may settle."""
+        """Whether the position is a guess that the next steps may settle.
+
+        That is so while a prefetcher runs empty at the end of a pass, and during the first
+        ``COMPARED_STEPS`` guessed steps, in which the depth may still become known.
+        """
         is_running_empty = (
             self._source_was_exhausted and self.last_trained_batch < self._received_at_last_step
         )
@@ -109,7 +118,8 @@ class BatchTracker:
     def oldest_needed(self) -> int:
         """The first batch whose position a snapshot may still ask for.
 
-        While the depth is unknown, ``last_trained_batch`` may go back.
+        Once we learn the depth, ``last_trained_batch`` may go back by that many batches. The depth
+        is at most what one of the first steps has fetched.
         """
         return (
             self.last_trained_batch
@@ -136,6 +146,7 @@ class BatchTracker:
         """Count a batch. Call it in the thread that fetches."""
         number = self.handed_out + 1
         self.handed_out = number
+        # A fork counts in its own copy of this tracker, which the rank never sees.
         if os.getpid() != self._pid:
             self.warn(OTHER_PROCESS_WARNING)
         if get_ident() == self._training_thread:
@@ -143,11 +154,17 @@ class BatchTracker:
             self._note_draws(number)
         else:
             self.is_threaded = True
+            # Have ``_receive`` called in each thread that gets this batch through a queue.
             thread_handover.note_arrival(self._receive, number)
+        # In both cases, the batch has now reached the fetching thread itself.
         self._receive(number, in_order=False)
 
     def _note_draws(self, batch_number: int) -> None:
-        """Note whether random numbers were drawn since ``begin_fetch`` of the first batch."""
+        """Note whether random numbers were drawn since ``begin_fetch`` of the first batch.
+
+        ``_warn_about_draws`` uses the two flags. We compare only up to the second batch. With a
+        fetching thread, we compare only once, when the first batch reaches training.
+        """
         if self._initial_rng_states is None:
             return
         rng_states = global_generator_states()
@@ -182,14 +199,17 @@ class BatchTracker:
             self.warn(UNKNOWN_BATCH_WARNING)  # several threads overtake each other
         if number > newest:
             self._newest_batch_by_thread[thread] = number
-            # Another thread has handed the first batch over to training.
+            # Another thread has handed the first batch over. Training has not used a batch yet, so
+            # we attribute any random numbers so far to the prefetcher.
             if is_training_thread and self.is_threaded and self._initial_rng_states is not None:
                 self._note_draws(batch_number=1)
 
     def used(self) -> int:
         """Return the number of the last batch that the calling thread is done with.
 
-        That is the position at the last step, unless the training thread has fetched more since.
+        A prefetching thread is done with all batches that were handed out. Any other thread gets
+        the position of training: that of the last step, or a later one if the training thread has
+        received more batches since.
         """
         if not self.may_lag:
             return self.handed_out
@@ -233,17 +253,25 @@ class BatchTracker:
     def step_finished(self, is_idle: bool) -> None:
         """Work out which batch training has reached after a step, and warn if we cannot tell.
 
-        ``is_idle``: the step has taken its batches from other sources.
+        ``is_idle``: the step has taken its batches from other sources. There are four cases:
+
+        - Nothing prefetches, so training has used all batches that it has received.
+        - Another thread fetches, but we have seen no batch reach training. We can only guess.
+        - Batches have reached training, but some may wait in a prefetcher. We subtract its depth.
+        - No step has used this source yet.
         """
+        # The thread that reports steps is the one that trains, even if another has created us.
         self._training_thread = get_ident()
         received = self._newest_batch_by_thread.get(self._training_thread, 0)
         if received:
+            # Stop comparing the random state, because the step itself may have drawn numbers.
             self._initial_rng_states = None
         if received != self._last_pass_end_batch:
             self.only_whole_passes = False
 
         if not self.may_lag:
             self.last_trained_batch = received
+            # We no longer count the depth, so a guess stays one, and leads to the warning below.
             if self.is_guessed:
                 self._guessed_steps += 1
         elif self.is_threaded and not received:
@@ -271,26 +299,33 @@ class BatchTracker:
         depth = self.depth
         fetched = received - self._received_at_last_step
         is_exhausted = received in self._pass_end_batches
+        # Two patterns suggest validation data: the step has not used this source at all, or it has
+        # read the source again after a whole pass.
         was_left_unused = not fetched and (is_idle or self._first_step_fetched_nothing)
         repeats_whole_pass = fetched > 0 and self._source_was_exhausted and self.only_whole_passes
         is_first_count = not depth.first_fetch_counts
         if (was_left_unused or repeats_whole_pass) and not depth.value:
-            # It is something like validation data, for which no prefetcher holds batches.
+            # No prefetcher holds batches of such data, so there is nothing more to count.
             depth.counted = 0
             depth.is_counting = False
-        elif is_first_count and is_exhausted:  # a prefetcher could not fill up
+        elif is_first_count and is_exhausted:
+            # The pass has ended before a prefetcher could fill up, so this count says nothing.
+            # Rely on a stated or restored depth, if there is one.
             if depth.value is not None:
                 depth.is_counting = False
         elif is_first_count:
             depth.add_step(fetched)
         elif not self._source_was_exhausted:
+            # A later step, which is not the one that fills the prefetcher for a new pass. We may
+            # learn only now that the step before it took the last batch of a pass.
             last_step_ended_pass = self._received_at_last_step in self._pass_end_batches
             if last_step_ended_pass:
                 depth.drop_short_step()
             if not is_exhausted and not is_idle:
                 depth.add_step(fetched)
         self._source_was_exhausted = is_exhausted
-        # Iterate over a copy, because a fetching thread may add to the set.
+        # Forget the ends of passes that training has left behind. Iterate over a copy, because a
+        # fetching thread may add to the set.
         old_ends = [number for number in list(self._pass_end_batches) if number < received]
         self._pass_end_batches.difference_update(old_ends)
 
@@ -302,21 +337,29 @@ class BatchTracker:
         depth = self.depth.value
         step_sizes = self.depth.batches_per_step
         if depth is None:
+            # The depth is unknown, so guess that no batch waits in a prefetcher. That is certain
+            # only if each step has read whole passes.
             self.last_trained_batch = received
-            # After whole passes, no batch can wait in a prefetcher.
             has_fetched = received > self._received_at_last_step
             return self.only_whole_passes and has_fetched and not self.is_guessed
         if not self._source_was_exhausted:
+            # The prefetcher is full.
             self.last_trained_batch = max(0, received - depth)
             return True
-        # The prefetcher runs empty, so steps use batches without fetching any.
+        # The prefetcher runs empty, so steps use batches without fetching any. Assume that this
+        # step has used as many as the smallest one so far. That is certain if all steps have the
+        # same size, or if no batch is left.
         smallest_step_size = min(step_sizes - {0}, default=1)
         estimate = max(received - depth, self.last_trained_batch + smallest_step_size)
         self.last_trained_batch = min(received, estimate)
         return self.last_trained_batch == received or len(step_sizes) == 1
 
     def _warn_about_draws(self) -> None:
-        """Warn once if a prefetcher draws random numbers ahead of training."""
+        """Warn once if a prefetcher draws random numbers ahead of training.
+
+        The numbers are the prefetcher's if they were drawn before training got its first batch. A
+        thread, or a prefetcher with a depth above 1, may prepare the second batch by then too.
+        """
         depth = self.depth.value or 0
         if self.is_threaded or depth > 1:
             prefetcher_drew = self._drew_before_second_batch
@@ -325,6 +368,7 @@ class BatchTracker:
             prefetcher_drew = self._drew_for_first_batch and depth == 1
         is_training_data = not self.only_whole_passes
         if prefetcher_drew and not self.is_guessed and is_training_data:
+            # Clear both flags, so that the warning does not repeat.
             self._drew_for_first_batch = False
             self._drew_before_second_batch = False
             self.warn(PREFETCHER_DRAWS_WARNING)

@@ -24,7 +24,11 @@ class SeekFailed(StateError):
 
 
 def update_checksum(value: Any, checksum: int) -> int:
-    """Add the texts, numbers, arrays and images of a sample to ``checksum``."""
+    """Add the texts, numbers, arrays and images of a sample to ``checksum``.
+
+    First turn mappings, tensors, arrays and images into lists or bytes. Then hash plain values at
+    once, and other lists item by item. Objects of any other type are left out.
+    """
     if isinstance(value, Mapping):
         value = list(value.values())
     elif isinstance(value, torch.Tensor) and value.layout is torch.strided and not value.is_nested:

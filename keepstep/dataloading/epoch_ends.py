@@ -22,6 +22,8 @@ class EpochEndTracker:
     def __init__(self, parts: Mapping[str, Any], world_size: int) -> None:
         # This keeps a replaced loader alive, because its position may hold it only weakly.
         self._loaders = _index_by_position(parts)
+        # Only the epochs that end at the same step on all ranks count, so that all ranks delay
+        # the same snapshots.
         self._sources = [each for each in self._loaders if each.has_common_epoch_ends(world_size)]
         self._was_between_epochs = self._read_between_epochs()
         self._epoch_ends_in_a_row = 0
@@ -61,14 +63,17 @@ class EpochEndTracker:
             self.includes_endless or not source.is_endless() for source in ended_sources
         )
         self._epoch_ends_in_a_row = self._epoch_ends_in_a_row + 1 if has_ended_epoch else 0
+        # For ``delays_stop``: if the script has read ``run.should_stop`` since the step before, we
+        # expect it to ask after the next step too.
         self._script_asks_each_step = self._should_stop_was_called
         self._should_stop_was_called = False
 
     def delays_stop(self) -> bool:
         """Return whether a stop should wait for the next step. Call it whenever the script asks.
 
-        A script that asks only between epochs would never stop. It stops without a snapshot of this
-        step.
+        The last step of an epoch gets no snapshot, so we prefer to stop one step later. But a
+        script that asks only between epochs would then never stop. Such a script stops now, without
+        a snapshot of this step.
         """
         self._should_stop_was_called = True
         return self.is_now and self._script_asks_each_step

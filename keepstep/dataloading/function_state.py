@@ -1,7 +1,10 @@
 """Shows whether functions remember anything between calls, by a digest of all that they can reach.
 
+A stream may seek only if its map and filter functions remember nothing of the skipped samples.
+
 Pickle walks the objects, also those of native code. We add what it only names: closures, globals,
-classes and modules.
+classes and modules. We skip those of the well-known libraries in ``_LIBRARIES``, because they
+remember no samples.
 """
 
 from __future__ import annotations
@@ -100,10 +103,15 @@ class _ReachabilityPickler(pickle.Pickler):
     """Also writes what pickle would only name or leave out. Its output is hashed, never loaded."""
 
     def reducer_override(self, value: Any) -> Any:
+        """Have pickle write a value's hidden contents in its place, as the state of a dummy tuple.
+
+        ``NotImplemented`` lets pickle handle the value as usual.
+        """
         # Check the size now, because pickle may copy the array before it writes it.
         if isinstance_by_name(value, "numpy.ndarray") and value.nbytes > MAX_BYTES:
             raise OverflowError
-        if value is tuple:  # our own stand-in constructor, below
+        # Pickle also asks about the class of our dummy. Replacing that too would never end.
+        if value is tuple:
             return NotImplemented
         contents = _find_hidden_contents(value)
         if contents is None:
@@ -117,6 +125,7 @@ def _find_hidden_contents(value: Any) -> list[Any] | None:
 
     An empty list means that the value is left out of the digest.
     """
+    # These never hold samples. Tokenizers, trainers and loggers change for other reasons.
     if isinstance_by_name(value, *_IGNORED) or isinstance(
         value, logging.Logger | logging.LoggerAdapter | MemberDescriptorType
     ):
@@ -133,6 +142,8 @@ def _find_hidden_contents(value: Any) -> list[Any] | None:
     if isinstance(value, type):
         return [] if _is_library(value.__module__) else [value.__bases__, _list_members(value)]
     cached_function = type(_read_globals_and_imports)  # the type that ``functools.cache`` returns
+    # Pickle cannot write these wrappers, or writes only a name. The garbage collector knows what
+    # they hold.
     if isinstance(
         value,
         (

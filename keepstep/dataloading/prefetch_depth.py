@@ -1,8 +1,8 @@
 """Counts how many batches a prefetcher in the training thread holds at the end of a step: its
 depth.
 
-PURE. A prefetcher fills up in the first step, so that step fetches more than the later ones. This
-tells nothing if the later ones differ.
+PURE. A prefetcher fills up in the first step, so that step fetches more batches than the later
+ones. The surplus is the depth. If the later steps differ from each other, we cannot tell it.
 """
 
 from __future__ import annotations
@@ -52,10 +52,15 @@ class PrefetchDepth:
 
     @property
     def is_contradicted(self) -> bool:
-        """Whether the steps no longer fit the depth, as when the first one only skipped a batch."""
+        """Whether the steps no longer fit the depth.
+
+        For example, the first step may have fetched more only because it skipped a batch. We always
+        trust a depth that the script has stated.
+        """
         if self.stated is not None:
             return False
         has_uneven_steps = len(self.batches_per_step) > 1
+        # If steps differ in size, the first step's surplus does not prove a prefetcher.
         if self.value and has_uneven_steps:
             return True
         # Counting has finished with another result than the restored one.
@@ -77,9 +82,11 @@ class PrefetchDepth:
             and len(self.first_fetch_counts) > 1
             and count_depth(self.first_fetch_counts[:-1]) == 0
         ):
-            # Only the next step shows whether this one was the short end of an epoch.
+            # The depth was 0 until this step, whose count does not fit. Keep 0 for now: only the
+            # next step shows whether this one was the short end of an epoch.
             self.counted = 0
-        # If the first step fetched at most one batch, it cannot have filled a prefetcher.
+        # Stop counting after ``COMPARED_STEPS`` later steps. Stop at once if the first step has
+        # fetched at most one batch, because then it cannot have filled a prefetcher.
         self.is_counting = (
             self.first_fetch_counts[0] > 1 and len(self.first_fetch_counts) <= COMPARED_STEPS
         )

@@ -90,9 +90,10 @@ class WatchedCollate:
 
 
 def warn_from_spawned_worker(warning: str) -> None:
-    """Warn without the run, which only forks have.
+    """Print a warning in a loader's worker that is not a fork, and leave it for the agent.
 
-    From Python 3.14 on, workers are not forks by default.
+    Only forks inherit the ``Run`` through which we usually warn. From Python 3.14 on, workers are
+    not forks by default.
     """
     text = warning.format(name="a loader")
     print(f"keepstep: {text}", flush=True)

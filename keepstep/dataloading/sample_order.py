@@ -1,6 +1,8 @@
 """Decides whether a restart gets the order of a torch DataLoader back.
 
-What we cannot restore, we do not trust.
+An order is safe only if we know how to restore it, or if the script has marked its source with
+``keepstep.data.mark_repeatable``. ``LOADER`` is torchdata's StatefulDataLoader, and ``STREAM`` is a
+streaming dataset of Hugging Face ``datasets``.
 """
 
 from __future__ import annotations
@@ -49,6 +51,7 @@ def check_order(loader: DataLoader[Any], state: Any = None) -> str | None:
     if loader.num_workers > 1 and not getattr(loader, "in_order", True):
         return _ORDER_LOST + _UNORDERED_ADVICE
     if not isinstance_by_name(dataset, "torch.utils.data.IterableDataset"):
+        # The dataset has indices, so the sampler decides the order.
         if state is None or _restores_sampler(loader, state):
             return None
         return _ORDER_LOST + _SAMPLER_ADVICE.format(kind=type(sampler_of(loader)).__name__)
@@ -58,6 +61,7 @@ def check_order(loader: DataLoader[Any], state: Any = None) -> str | None:
         return None
     if isinstance_by_name(dataset, "accelerate.data_loader.IterableDatasetShard"):
         dataset = dataset.dataset
+    # KeepStep gives such a stream a position itself.
     if isinstance_by_name(dataset, STREAM) or hasattr(dataset, REPEATABLE_ATTRIBUTE):
         return None
     return _ORDER_LOST + _DATASET_ADVICE.format(kind=type(dataset).__name__)
@@ -81,6 +85,8 @@ def _restores_sampler(loader: DataLoader[Any], state: Any) -> bool:
         or hasattr(sampler, "set_epoch")  # we restore that epoch
     ):
         return True
+    # Any other sampler needs a saved state. With batches, torchdata may keep that in the loader's
+    # ``state``, under one of the two keys below.
     if loader.batch_sampler is None:
         return hasattr(sampler, "state_dict") or isinstance_by_name(
             sampler, "torchdata.stateful_dataloader.sampler.RandomSampler"

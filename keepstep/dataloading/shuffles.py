@@ -2,9 +2,12 @@
 
 ``datasets`` shuffles in rounds: it fills its buffer, permutes it, and hands out all but half. So
 each row leaves after a few rounds. We remember where the oldest round with a row still in the
-buffer began. A restart seeks to there, fills the buffer with stand-ins for the older rows, and
-drops what it has handed out since. That reads about ``buffer_size * (1 + log2(buffer_size) / 2)``
-rows again.
+buffer began. A restart seeks to there, and drops the rows that were handed out since. That reads
+about ``buffer_size * (1 + log2(buffer_size) / 2)`` rows again.
+
+The rows that were in the buffer when that round began have all left by now. So the restart puts
+empty "stand-ins" in their place, which only keep the permutations the same. The position is text
+that we append to the state's ``type``, because the library refuses keys that it does not know.
 
 The library's own code still decides the order. Import this module only if the script uses
 ``datasets``.
@@ -104,7 +107,10 @@ class _ShufflePosition(NamedTuple):
 
     @classmethod
     def in_state(cls, state: dict[str, Any]) -> _ShufflePosition | None:
-        """Return the position that a shuffle's state holds. None if it has none, or a stale one."""
+        """Return the position that a shuffle's state holds. None if it has none, or a stale one.
+
+        A position is stale if the library has read on without us, which changes the other keys.
+        """
         if _SEPARATOR not in state["type"]:
             return None
         _, seed, other_keys_checksum, handed_out, checksum, start = state["type"].split(
@@ -151,6 +157,8 @@ class _ShufflePass:
         # The position from before the restart. None once we have reached it.
         self._seek_target = _ShufflePosition.in_state(self._state)
 
+        # Begin at the saved round, or else where the source's own state points, with an empty
+        # buffer. ``_begin_round`` shows the four items of ``round_start``.
         if self._seek_target:
             round_start = json.loads(self._seek_target.start)
         else:
@@ -168,6 +176,7 @@ class _ShufflePass:
         self._rows_handed_out = 0
         # None until the state shows the source's position in this round.
         self._other_keys_checksum: int | None = None
+        # The library's shuffle reads from this object, through ``__iter__`` or ``iter_arrow``.
         self._shuffle = BufferShuffledExamplesIterable(
             self, shuffle.buffer_size, _UncopiedGenerator(generator)
         )
@@ -189,7 +198,10 @@ class _ShufflePass:
             raise SeekFailed
 
     def __iter__(self) -> Iterator[Any]:
-        """Feed the shuffle with rows."""
+        """Feed the shuffle with the stand-ins, and then with the source's rows.
+
+        The shuffle passes each item's key through, so we put the round's number there.
+        """
         yield from [(_STAND_IN, None)] * self._stand_in_count
         for key, row in self._split_into_rounds(self._source):
             self._count_taken_rows(1, row)
@@ -239,15 +251,18 @@ class _ShufflePass:
         ``counts`` maps the number of a round to how many of its rows leave. Return False if the
         rows had already left before the restart, so that the caller drops them.
         """
+        # Ask before we count these rows, so that a restart from this round still produces them.
         oldest = self._oldest_round()
         self._rows_handed_out += sum(counts.values())
         for number in counts.keys() - {_STAND_IN}:
             self._rounds[number].buffered -= counts[number]
+        # A restart is still on its way to the saved position.
         if self._seek_target:
             self._finish_seek_if_reached(self._seek_target)
             return False
         if self._other_keys_checksum is None:
-            # Keep the source's own position current, for a script that loads it without KeepStep.
+            # Once per round, copy the source's own position into the state. A script that loads the
+            # state without KeepStep continues from there.
             self._state.update(self._source.state_dict())
             self._other_keys_checksum = _checksum_other_keys(self._state)
         position = _ShufflePosition(

@@ -1,5 +1,13 @@
-"""Gives each source of data among the parts a ``BatchTracker``: ``Batches``, torchdata's
-StatefulDataLoader, and accelerate's loaders.
+"""Gives each source of data among the parts a ``BatchTracker``, which tells what training has used.
+
+The parts are the objects that the script has passed to ``run.restore``. Sources are KeepStep's
+``Batches``, torchdata's StatefulDataLoader (``LOADER``), and accelerate's loaders. A ``STREAM`` is
+a streaming dataset of Hugging Face ``datasets``. A tracker's "depth" is the number of batches that
+wait in a prefetcher at the end of a step. A ``feed`` is a tracker too.
+
+A StatefulDataLoader only notes a loaded state, in ``next_iter_state``, and applies it when it
+creates its iterator. Its ``state_dict`` creates that iterator too, and then sets
+``_initial_iter_for_state_dict``, so that the next loop reuses it.
 
 We never test whether a stream repeats its order: a second pass could take samples from a queue.
 """
@@ -87,11 +95,13 @@ class BatchTrackerGroup:
                 if isinstance_by_name(part, *ACCELERATE_LOADERS)
                 else None
             )
-            if position is not None:  # ``Run.restore`` has created it, with its tracker
+            # ``Run.restore`` has already given accelerate's loader a position with a tracker.
+            if position is not None:
                 position.tracker.warn = partial(self.warn, part_name)
                 self.by_name[part_name] = position.tracker
                 position.tracker.depth.stated = vars(part).get(STATED_DEPTH_ATTRIBUTE)
                 continue
+            # We can fix a stream's position only if it is directly inside a StatefulDataLoader.
             if isinstance_by_name(part, STREAM) or holds_inexact_stream(
                 part.dataset if isinstance_by_name(part, LOADER) else part
             ):
@@ -110,6 +120,7 @@ class BatchTrackerGroup:
         if isinstance_by_name(source, LOADER) and not can_follow(source):
             warn(UNKNOWN_VERSION_WARNING)
             return
+        # Reuse the tracker of a source that we follow already.
         if isinstance_by_name(source, BATCHES):
             tracker = source.feed or source.follow(BatchTracker(warn))
         elif isinstance_by_name(source, LOADER):
@@ -117,6 +128,7 @@ class BatchTrackerGroup:
             tracker = self._loaders[name].tracker
         else:
             return
+        # A trainer's ``DataPosition`` decides the position, so we need not count the depth then.
         default_depth = 0 if self._has_trainer else None
         tracker.depth.stated = vars(source).get(STATED_DEPTH_ATTRIBUTE, default_depth)
         if tracker not in self.by_name.values():  # a source with several names keeps its first
@@ -127,7 +139,11 @@ class BatchTrackerGroup:
         self._warn(text.format(name=name), text.format(name=name))
 
     def state(self) -> dict[str, Any]:
-        """Return what a restart should know about each position."""
+        """Return what a restart should know about each position.
+
+        "guessed" says that the position was only a guess. "ahead" is the prefetcher's depth, and
+        "sizes" has the numbers of batches that steps have used.
+        """
         return {
             name: {
                 "guessed": tracker.is_guessed,
@@ -171,12 +187,14 @@ class BatchTrackerGroup:
         ]
         for name, tracker in self.by_name.items():
             tracker.step_finished(is_idle=bool(used_trackers) and tracker not in used_trackers)
+            # The restored position was a guess. Judge it once more steps can tell us nothing new.
             if name in self._names_with_guessed_position and not tracker.may_clear_up:
                 self._names_with_guessed_position.remove(name)
                 # The guess from before the restart was right only if there is no prefetcher.
                 if tracker.depth.value != 0:
                     self.warn(name, GUESSED_POSITION_WARNING)
-            # A validation may have any order.
+            # Warn only about training data: validation data, which is read in whole passes, may
+            # have any order. A trainer's ``DataPosition`` checks the order itself.
             if tracker.order_warning and not (tracker.only_whole_passes or self._has_trainer):
                 self.warn(name, tracker.order_warning)
                 tracker.order_warning = None
@@ -211,8 +229,9 @@ def find_loader_position(part: Any) -> LoaderPosition | None:
 
 
 def holds_inexact_stream(owner: Any) -> bool:
-    """Whether an object with a ``state_dict`` has a stream of ``datasets`` whose own state is not
-    enough.
+    """Return whether ``owner`` wraps a stream whose own state would lose buffered samples.
+
+    We take any iterable with a ``state_dict`` and a stream in an attribute for such a wrapper.
     """
     streams = [
         value
@@ -228,8 +247,11 @@ def holds_inexact_stream(owner: Any) -> bool:
 
 
 def _new_iterator(loader_ref: Callable[[], Any]) -> Any:
-    """Create an iterator of a StatefulDataLoader, with an exact stream, and with workers that
-    report their draws.
+    """Create an iterator of a StatefulDataLoader, in place of its ``_get_iterator``.
+
+    The iterator gets two substitutes, and the loader keeps its originals. ``ExactStream`` gives a
+    stream an exact position. ``WatchedCollate`` warns if a worker draws random numbers, which are
+    not saved. ``loader_ref`` is a weak reference, because the loader itself holds this function.
     """
     from keepstep.dataloading.streams import ExactStream
 
@@ -292,6 +314,7 @@ class _LoaderStates(LoaderPosition):
             _follow_iterator_class(loader._iterator, feed.warn)
         self.tracker = feed
         self._loader = weakref.ref(loader)
+        # By the tracker's batch number, for the batches that training may not have passed yet.
         self._state_by_batch: dict[int, _StateAfterBatch] = {}
         # Remember an iterator that the script created before run.restore, to warn if it is used.
         started = loader._iterator is not None and not loader._initial_iter_for_state_dict
@@ -310,13 +333,15 @@ class _LoaderStates(LoaderPosition):
             and isinstance_by_name(loader.dataset, STREAM)
             and not is_restored
         ):
-            # An early state_dict has made an iterator without our stream.
+            # An early ``state_dict`` has created an iterator without our ``ExactStream``. Loading
+            # that state again drops the iterator, and keeps the position.
             loader.load_state_dict(type(loader).state_dict(loader))
 
     def _first_iterator(self) -> Any:
-        """Create the loader's first iterator, and then restore the generator that this draws from.
+        """Create the loader's first iterator, and then restore the loader's ``generator``.
 
-        It stands in for ``loader._get_iterator`` once. Later calls go to ``_new_iterator``.
+        The generator comes second, because creating an iterator draws from it. This method stands
+        in for ``loader._get_iterator`` once. Later calls go to ``_new_iterator``.
         """
         loader: Any = self._loader()
         STATEFUL_LOADER.replace(loader, _get_iterator=partial(_new_iterator, self._loader))
@@ -353,6 +378,8 @@ class _LoaderStates(LoaderPosition):
         Return None if the loader has not moved since. Then its own state is better, because only
         the loader knows that its pass has ended.
         """
+        # A prefetching thread may move the loader at any moment, even while we read its state. That
+        # does not apply to validation data, which is read in whole passes.
         thread_may_move_it = self.tracker.is_threaded and not self.tracker.only_whole_passes
         if thread_may_move_it or self.tracker.used() < self.tracker.handed_out:
             return self._state_by_batch.get(self.tracker.used())
@@ -393,16 +420,23 @@ class _LoaderStates(LoaderPosition):
         )
 
     def fetch(self, iterator: Any, original_next: Callable[[Any], Any]) -> Any:
-        """Return the iterator's next batch, and remember the loader's state after it if needed."""
+        """Return the iterator's next batch, and remember the loader's state after it if needed.
+
+        A prefetcher may take the loader ahead of training. A snapshot then needs one of these
+        earlier states.
+        """
         tracker = self.tracker
         loader: Any = self._loader()
-        # Persistent workers start again with the same iterator, which is fine from its first batch.
+        # Warn if the script goes on with an iterator from before run.restore, which lacks the
+        # restored position. Persistent workers reuse their iterator for a new pass, which is fine
+        # if it starts from its first batch.
         if iterator is self._early_iterator() and (
             iterator._num_yielded or not getattr(loader, "persistent_workers", False)
         ):
             tracker.warn(READ_BEFORE_RESTORE_WARNING)
         self._early_iterator = lambda: None
         if not tracker.handed_out:
+            # Number 0 is the state before the first batch.
             self._remember_state(0, iterator)
             tracker.order_warning = check_order(loader, self._state_by_batch[0].state)
         tracker.begin_fetch()
@@ -411,6 +445,8 @@ class _LoaderStates(LoaderPosition):
         except StopIteration:
             tracker.end()
             raise
+        # Remember the state before ``hand_out`` counts the batch, so that it is there when another
+        # thread asks for that number.
         if tracker.needs_history():
             self._remember_state(tracker.handed_out + 1, iterator)
         unneeded_batches = [
@@ -454,10 +490,12 @@ def begin_restored_epoch(loader: Any, state: Mapping[str, Any]) -> None:
     for name, epoch in state.get(_EPOCHS_KEY, {}).items():
         if name in (holders := _epoch_holders(loader)):
             holders[name].set_epoch(epoch)
+    # The iterator needs our substitutes, even if the loader has no ``_LoaderStates`` yet.
     if can_follow(loader) and "_get_iterator" not in vars(loader):
         STATEFUL_LOADER.replace(loader, _get_iterator=partial(_new_iterator, weakref.ref(loader)))
-    # ``state_dict`` creates the iterator, which may unpickle samples. So lift the pickle guard: it
-    # has its own hook where torchdata loads state.
+    # ``state_dict`` creates the iterator, which may unpickle samples from its workers. So lift the
+    # limit that pickle has while untrusted state loads. ``pickle_guard`` has its own hook where
+    # torchdata loads that state.
     with restrict_pickle(False):
         loader.state_dict()
 

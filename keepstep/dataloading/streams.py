@@ -1,10 +1,13 @@
 """Gives a streaming dataset of Hugging Face ``datasets`` an exact position.
 
-Its own ``state_dict`` can be ahead by the rest of a table. So the position is a count of samples,
-and that state is only a shortcut. We seek to a slightly earlier sample, and compare what follows
-with a checksum. If that fails, we read the stream from its start. We do the same unless all that
-its functions can reach is as it was when the pass began. ``shuffles`` adds what the state lacks for
-a shuffle.
+The dataset's own ``state_dict`` can be ahead by the rest of a table. So our position is a count of
+samples with their checksum, and the dataset's state is only a shortcut. An "anchor" is a slightly
+earlier sample at which that state is exact. A restart seeks to an anchor, reads on to the position,
+and compares the checksum. If that differs, it reads the stream from its start.
+
+A restart also reads from the start if the stream's map and filter functions have changed their own
+state during the pass, because a seek would lose that change. ``shuffles`` adds what the dataset's
+state lacks for a shuffle. An "operation" is one link in the dataset's chain, such as a map.
 """
 
 from __future__ import annotations
@@ -71,6 +74,7 @@ def can_seek(dataset: datasets.IterableDataset) -> bool:
     ]
     if not all(STREAM_SHUFFLE.fits(BufferShuffledExamplesIterable=each) for each in shuffles):
         return False
+    # Seeking in a shuffle relies on how the library shuffles, so allow only tested versions.
     knows_shuffles = sys.modules["datasets"].__version__.startswith(_KNOWN_SHUFFLE_VERSIONS)
     return _operation_names(dataset) <= (
         _SEEKABLE_OPERATIONS | _SHUFFLE_OPERATIONS if knows_shuffles else _SEEKABLE_OPERATIONS
@@ -82,6 +86,7 @@ def starts_over(state: Any) -> bool:
     if not isinstance(state, dict) or _POSITION_KEY not in state:
         return False
     *_, anchors = json.loads(state[_POSITION_KEY])
+    # A restart seeks to the older anchor, which may be the first sample itself.
     return not anchors or not _Anchor(*anchors[0]).sample_count
 
 
@@ -154,8 +159,10 @@ class ExactStream(IterableDataset[Any]):
         Try the older anchor first, then the start of the pass. Warn if neither gives the saved
         checksum.
         """
+        # Copy the saved position, because reading from an anchor resets both fields.
         target_count = self._sample_count
         target_checksum = self._checksum
+        # Without a digest, we could not notice functions that remember samples, so we do not seek.
         functions_digest = _digest_functions(self._dataset) if self._can_seek else None
         self._can_seek = functions_digest is not None
         anchors_to_try = self._anchors[:1] if self._can_seek else []
@@ -170,12 +177,13 @@ class ExactStream(IterableDataset[Any]):
                     flush=True,
                 )
             samples = self._read_from_anchor(anchor, functions_digest)
-            # An old state may not even load into a changed stream. Any other error comes again when
-            # we read from the start.
+            # Ignore errors of a seek, because an old state may not even load into a changed stream.
+            # Any other error comes again when we read from the start.
             with nullcontext() if is_from_start else suppress(Exception):
                 _discard_samples(samples, target_count - anchor.sample_count)
             is_at_target = (self._sample_count, self._checksum) == (target_count, target_checksum)
-            # A checksum of 0 has seen no content, so it cannot outweigh a failed seek.
+            # The checksum stays 0 if we can hash nothing in the samples. Then a match proves too
+            # little to dismiss a seek that has failed before.
             if is_at_target and (self._checksum or not failed_seeks):
                 break
         else:
@@ -188,12 +196,17 @@ class ExactStream(IterableDataset[Any]):
     ) -> Iterator[Any]:
         """Yield the samples from ``anchor`` on, count them, and set new anchors on the way.
 
+        Once an anchor is due, we read the dataset's state after each sample. The state before a
+        sample becomes the anchor if that sample has changed it. A state that stays the same was
+        already ahead of the sample, so a seek to it would skip some.
+
         ``functions_digest`` is the result of ``_digest_functions`` when the pass began. Once the
         functions have changed their state, the stream can no longer seek.
         """
         self._sample_count, self._checksum, start_state = anchor
         self._anchors = [anchor]
         _, digested_bytes = functions_digest or (0, 0)
+        # Each anchor costs a digest of the functions, so a larger digest spaces them further apart.
         anchor_distance = max(MIN_COMPARED_SAMPLES, digested_bytes // _BYTES_PER_SAMPLE)
         state_before = None
         for sample in _samples_from(self._dataset, start_state):
@@ -202,16 +215,16 @@ class ExactStream(IterableDataset[Any]):
                 and self._sample_count + 1 >= self._anchors[-1].sample_count + anchor_distance
             )
             state_after = self._dataset.state_dict() if is_anchor_due else None
-            # A state that does not move with the next sample is ahead of it, and cannot be an
-            # anchor.
             if state_before and state_after and state_after != state_before:
                 self._can_seek = _digest_functions(self._dataset) == functions_digest
                 if self._can_seek:
+                    # Keep the previous anchor too. A restart seeks to that one, so that it has
+                    # enough samples to compare.
                     new_anchor = _Anchor(self._sample_count, self._checksum, state_before)
                     self._anchors = [self._anchors[-1], new_anchor]
                 else:
                     self._anchors = []
-                state_after = None
+                state_after = None  # do not set another anchor at the very next sample
             self._checksum = update_checksum(sample, self._checksum)
             self._sample_count += 1
             state_before = state_after
@@ -262,6 +275,7 @@ def _discard_samples(samples: Iterator[Any], count: int) -> None:
     try:
         with torch.random.fork_rng(devices=[]):
             for _ in islice(samples, count):
+                # Show progress, so that a long skip does not look like a hang.
                 PROGRESS.batch_wanted()
     finally:
         set_random_state(generators)
@@ -293,7 +307,8 @@ def _digest_functions(dataset: datasets.IterableDataset) -> tuple[int, int] | No
         ]
         reader = getattr(source, "generate_tables_fn", None) or source.generate_examples_fn
         builder: Any = getattr(reader, "__self__", None)
-        # Of a builder, hash only the script's generator function, or else the builder's class.
+        # The reader may be a method of one of the library's builders. Then hash only the script's
+        # function from ``from_generator`` with its arguments, or else the builder's class.
         if isinstance_by_name(builder, "datasets.builder.DatasetBuilder"):
             reader = (
                 (builder.config.generator, source.kwargs)

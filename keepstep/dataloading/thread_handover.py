@@ -50,7 +50,11 @@ def _deliver_tag(numbers: dict[ArrivalCallback, int], in_order: bool) -> None:
 
 @cache
 def _patch_queues() -> None:
-    """Make queues and futures tag each item with the batches that have reached its sender."""
+    """Make queues and futures tag each item with the batches that have reached its sender.
+
+    A tag maps each source's callback to a batch number. A queue keeps its tags in a deque beside
+    its items, in the same order. A future has one tag, for its result.
+    """
     PREFETCH_QUEUES.check(Queue=Queue, Future=Future)
     queue: Any = Queue
     future: Any = Future
@@ -68,7 +72,8 @@ def _patch_queues() -> None:
         tags = vars(self).get(_TAG, ())
         while len(tags) > len(self.queue):  # the script has cleared the queue
             tags.popleft()
-        if tags and len(tags) == len(self.queue):  # older items have no tag
+        # With fewer tags than items, the next item is from before our patch, and has no tag.
+        if tags and len(tags) == len(self.queue):
             _deliver_tag(tags.popleft(), in_order=True)
         return original_get(self)
 

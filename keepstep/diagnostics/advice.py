@@ -1,4 +1,10 @@
-"""Words the warnings about state that is not saved. PURE."""
+"""Words the warnings about state that is not saved. PURE.
+
+A *part* is an object that the script passes to ``run.restore``. A *candidate* is an object that may
+be state. Its ``place`` has its ``path``, such as "model.layers[0].scale", and its ``holder``: the
+start of that path that the user could pass as a part. ``place.variable`` names the script's
+variable at which the path starts, and is empty if the path starts at a part.
+"""
 
 from __future__ import annotations
 
@@ -60,6 +66,8 @@ def build_warnings(
         facts = {"path": place.path, "type": type(first.value).__name__, "step": step}
         if first.kind is CandidateKind.OPTIMIZER:
             problem = UNSAVED_OPTIMIZER.format(**facts)
+            # An optimizer inside a part that trains plain tensors has master weights. Passing only
+            # the optimizer would not save those.
             can_be_passed = place.variable or _has_only_parameters(first.value)
             remedy = PASS_OPTIMIZER if can_be_passed else COVER_MASTER_WEIGHTS
         elif first.kind is CandidateKind.DATA:
@@ -94,7 +102,11 @@ def _group_by_holder(lost: Iterable[StateCandidate]) -> dict[str, list[StateCand
 
 
 def _suggest_remedy(candidate: StateCandidate, parts: dict[str, Any]) -> str:
-    """Return how the user can save a lost object that is neither an optimizer nor data."""
+    """Return how the user can save a lost object that is neither an optimizer nor data.
+
+    The remedy depends on where the object is: inside a part, in a plain variable, or in an
+    attribute of an object that is no part.
+    """
     place = candidate.place
     if candidate.kind in (CandidateKind.GENERATOR, CandidateKind.STATEFUL):
         return PASS_AS_PART
@@ -111,6 +123,8 @@ def _suggest_remedy(candidate: StateCandidate, parts: dict[str, Any]) -> str:
             return COVER_MASTER_WEIGHTS
         return ADD_TO_STATE_DICT.format(part=root_name)
 
+    # A variable that holds the value itself, or in lists and dicts, can be passed as a plain tree.
+    # Remove the subscripts first, because a key may contain a dot.
     path_has_attribute = "." in re.sub(r"\[.*?\]", "", place.path)
     if place.holder == root_name and not path_has_attribute:
         remedy = RESTORE_TREE.format(name=root_name)

@@ -4,6 +4,11 @@ the user's code.
 The walk reads only ``__dict__`` and containers, so it runs no property. It enters a library's
 objects only if they hold state by design, like modules and optimizers. That leaves out progress
 bars, loggers and the internals of DDP. Its cost has a fixed limit.
+
+A *candidate* is an object that could be state. Its *place* has the ``path`` to it, the ``holder``
+that the user would pass to ``run.restore``, and the ``keys`` under which ``ScriptAnalysis`` knows
+it: "name" for a variable, and ".name" for an attribute or a string key. A value is *carried* if the
+script computes its next value from its last one.
 """
 
 from __future__ import annotations
@@ -103,13 +108,18 @@ class ObjectWalker:
         self._exclude_owned_objects(owners)
         owner_ids = {id(owner) for owner in owners}
         for name, part in parts.items():
+            # Now it is this part's turn, unless we have already walked it as an owner.
             if id(part) not in owner_ids:
                 self._entered_ids.discard(id(part))
             self._walk(CandidateLocation(path=name, holder=name), part, MAX_OBJECTS_PER_PART)
         self.ids_reached_by_parts = {id(value) for value in self._visited}
 
     def _exclude_owned_objects(self, owners: Collection[Any]) -> None:
-        """Walk the owners, and keep what they hold from becoming a candidate later."""
+        """Walk the owners, and keep what they hold from becoming a candidate later.
+
+        Our callback saves the attributes of ``owners``, so these need no warning. The walk here
+        only finds their ids, and its candidates are then thrown away.
+        """
         nowhere = CandidateLocation(path="", holder="")
         for owner in owners:
             self._entered_ids.discard(id(owner))
@@ -118,6 +128,7 @@ class ObjectWalker:
             for attribute in fields_of(owner).values():
                 if isinstance_by_name(attribute, "torch.nn.Module"):
                     self._walk(nowhere, attribute, MAX_OBJECTS_PER_PART)
+        # Equal numbers can be one object, so their ids mean nothing.
         self._ids_saved_with_owners = {
             id(owned.value) for owned in self.candidates if owned.kind is not CandidateKind.NUMBER
         }
@@ -127,7 +138,8 @@ class ObjectWalker:
         """Collect the candidates in the script's variables, which are given as (name, value)."""
         script = self._script
         for name, value in variables:
-            # Each step sets such a variable afresh, like a batch or a loss.
+            # Skip scratch variables, such as a batch or a loss: each step sets them afresh, their
+            # old value is not used, and the training loop does not run over them.
             is_scratch = (
                 name in script.overwritten
                 and name not in script.carried
@@ -148,7 +160,8 @@ class ObjectWalker:
         while queue:
             place, value = queue.popleft()
             self._visited.append(value)
-            # ``_visit`` is lazy. Ask for one child more than fits, so that it runs in any case.
+            # ``_visit`` is a generator, and adds its candidate only when it is iterated. So ask for
+            # one child more than fits: then it runs even after the limit is reached.
             max_children = max(0, limit - met) + 1
             for child in islice(self._visit(place, value), max_children):
                 if met < limit:
@@ -167,7 +180,11 @@ class ObjectWalker:
     def _visit(
         self, place: CandidateLocation, value: Any
     ) -> Iterator[tuple[CandidateLocation, Any]]:
-        """Add the value as a candidate if it could be state, and yield what it holds."""
+        """Add the value as a candidate if it could be state, and yield what it holds.
+
+        Numbers, arrays and random generators end the walk. A loader is a candidate, and is entered
+        too. Generators and loaders that a library manages are no candidates.
+        """
         if issubclass(type(value), _STATELESS_TYPES):
             return
         if arrays.is_number(value):
@@ -208,6 +225,7 @@ class ObjectWalker:
             for index, item in enumerate(islice(value, _limit_items(value))):
                 yield place._replace(path=f"{place.path}[{index}]"), item
         elif cls is FunctionType:
+            # A function holds no state, but its source shows how the script uses its variables.
             for file in user_files(value):
                 self._script.read(file)
         elif hasattr(cls, "__next__") and cls.__module__ in ("builtins", "itertools"):
@@ -243,13 +261,19 @@ class ObjectWalker:
     def _visit_object(
         self, place: CandidateLocation, value: Any
     ) -> Iterator[tuple[CandidateLocation, Any]]:
-        """Add an optimizer or another stateful object as a candidate, and yield its attributes."""
+        """Add an optimizer or another stateful object as a candidate, and yield its attributes.
+
+        For the kinds of objects that we know, ``fields`` is first narrowed to the attributes that
+        may hold state.
+        """
         cls = type(value)
         fields = fields_of(value)
         class_names = {base.__name__ for base in cls.__mro__}
         user_sources = user_files(cls)  # empty for a library's class
         for file in user_sources:
             self._script.read(file)
+        # Do not enter a metric or a loader's iterator. ``_visit`` has already added the iterator as
+        # a candidate.
         if class_names & {"Metric", "_BaseDataLoaderIter"}:
             return
         # The training loop may run over a library's wrapper of a loader, such as a progress bar.
@@ -316,6 +340,7 @@ class ObjectWalker:
                 if registry == "_modules":
                     yield item_place, item
                 elif item is not None:
+                    # Warnings are grouped by holder. So inside a part, each tensor gets its own.
                     if not place.variable:
                         item_place = item_place._replace(holder=path)
                     kind = (
@@ -331,6 +356,9 @@ def _locate_fields(
     """Yield the ``fields`` of an object with their places, or nothing if we do not enter it.
 
     ``class_names`` are those of its class and its bases.
+
+    We enter the user's own objects, loaders, and those objects of a library that could be passed to
+    ``run.restore`` as a part.
     """
     is_from_user = bool(user_files(type(value))) or isinstance(value, SimpleNamespace | Namespace)
     can_be_part = (
@@ -345,6 +373,8 @@ def _locate_fields(
         if type(item) in _STATELESS_TYPES or _is_internal_field(name):
             continue
         path = f"{place.path}.{name}"
+        # If the user could pass the object as a part, it stays the holder of its fields. Otherwise
+        # each field is its own holder.
         holder = place.holder if can_be_part and place.variable else path
         keys = (f".{name}",)
         yield (

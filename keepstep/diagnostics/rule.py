@@ -3,6 +3,16 @@
 Verification finds lost state that the next step reads. This rule is for state that is read only
 later, such as a best score or an average of weights. In doubt we stay silent, because false alarms
 teach users to ignore the true ones.
+
+A *part* is an object that the script passes to ``run.restore``, and a *plain tree* is a part
+without methods for its state, such as a dict. A *candidate* (``found``) is an object that may be
+state. Its ``place.variable`` is the script's variable that leads to it, or empty if a part leads to
+it. Its ``place.keys`` are its names in the sets of ``ScriptAnalysis``, which say how the source
+uses each name. A *mark* is a sample of a candidate, taken at one look.
+
+An *index* tells whether a snapshot holds a value. The *handmade* index covers only the state that
+the user's code or ours puts together, because a framework's ``state_dict`` holds no copies of
+unrelated objects.
 """
 
 from __future__ import annotations
@@ -120,6 +130,7 @@ class StateInspection:
             for name in part_names
             if not (name in self._ignored_parts and advice.is_tree(self._parts[name]))
         ]
+        # Attached state is what KeepStep and its callbacks save beside the parts.
         trees = [tree for key, tree in self._rank_local.attached.items() if key not in _NOT_STATE]
         for name in restored_names:
             trees += [self._replicated.get(name), self._rank_local.parts.get(name)]
@@ -132,11 +143,14 @@ class StateInspection:
             value = found.value
             if id(value) in self._saved_variable_ids:
                 continue
+            # A part is restored in place. But a plain tree is lost if the script ignores the
+            # restored one.
             if id(value) in self._part_ids and not advice.is_tree(value):
                 continue
             if found.kind in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
                 if not self._is_worth_reading(found):
                     continue
+                # Each read may wait for a device, so limit the number of arrays.
                 variable = found.place.variable
                 limit = MAX_ARRAYS_PER_VARIABLE if variable else MAX_ARRAYS_IN_PARTS
                 arrays_by_variable[variable] += 1
@@ -153,7 +167,8 @@ class StateInspection:
             return False
         if self._saved_index.shares_memory(array):
             return False
-        # The adapter for JAX itself reports a part that is never passed to run.step.
+        # Leave out the JAX arrays of parts. The adapter for JAX has its own report for a part that
+        # is never passed to run.step.
         is_in_jax_part = arrays.is_jax_array(array) and (
             id(array) in self._walk.ids_reached_by_parts or found.place.variable in self._parts
         )
@@ -212,6 +227,8 @@ class StateInspection:
             return self._has_number_changed(found, before, now, steps)
         if found.kind in (CandidateKind.WEIGHT, CandidateKind.ARRAY):
             return self._has_array_changed(found, before, now)
+        # The other kinds count only if the same object has changed. A new object at this path has
+        # carried nothing over.
         was_replaced = before.owner() is not found.owner
         if was_replaced or trees_equal(before.sample, now.sample):
             return False
@@ -222,13 +239,18 @@ class StateInspection:
     def _has_number_changed(
         self, found: StateCandidate, before: ObjectMark, now: ObjectMark, steps: int
     ) -> bool:
-        """Whether a number has changed that counts the steps or steers the training."""
+        """Whether a number has changed that counts the steps or steers the training.
+
+        Other numbers that change, such as timestamps and the sums and counts of a mean, only feed
+        logs. Losing them needs no warning.
+        """
         if not self._is_carried(found) or before.sample == now.sample:
             return False
         is_nan = now.sample != now.sample
         if is_nan or _is_timestamp(now.sample, since=before.marked_at):
             return False
         keys = found.place.keys
+        # A counter of steps grows by one per step, and no loop sets it back to a constant.
         counts_steps = (
             isinstance(now.sample, int)
             and now.sample - before.sample == steps
@@ -240,7 +262,11 @@ class StateInspection:
     def _has_array_changed(
         self, found: StateCandidate, before: ObjectMark, now: ObjectMark
     ) -> bool:
-        """Whether an array has changed as state does, and not as a scratch buffer."""
+        """Whether an array has changed as state does, and not as a scratch buffer.
+
+        Three kinds of change count: a weight has changed in place, the source computes the array
+        from its last value, or the array has changed in place by only a little.
+        """
         if arrays.is_jax_array(found.value):
             # It is immutable, so its mark is a reference instead of values.
             differs = before.sample() is not found.value
@@ -264,7 +290,9 @@ class StateInspection:
     def is_saved(self, found: StateCandidate, before: ObjectMark | None, now: ObjectMark) -> bool:
         """Whether a restart gets the object back.
 
-        It comes from the snapshot, or the script computes it from ``run.steps``.
+        First we ask the source: the script may compute the object from ``run.steps``, or save it in
+        its own ``state_dict``. Otherwise we look for its value in the snapshot, in a way that
+        depends on its kind.
         """
         value = found.value
         place = found.place
@@ -272,6 +300,7 @@ class StateInspection:
             is_in_part = not place.variable  # equal numbers can share an id
         else:
             is_in_part = id(value) in self._walk.ids_reached_by_parts
+        # An object that no part reaches can only be saved as a copy, in handmade state.
         index = self._saved_index if is_in_part else self._handmade_index
 
         if found.kind is CandidateKind.OPTIMIZER:
@@ -284,11 +313,14 @@ class StateInspection:
             return True
 
         if found.kind is CandidateKind.NUMBER:
+            # Handmade state may hold the number under any key, which "" stands for.
             if self._handmade_index.has_number("", value):
                 return True
             # The last key is the number's name, after a dot.
             return is_in_part and index.has_number(place.keys[-1][1:], value)
         if found.kind is CandidateKind.GENERATOR:
+            # Each snapshot holds the global generators. If a loader is saved, we assume that a
+            # generator inside a part is saved with it.
             return (
                 _is_global_generator(value)
                 or (is_in_part and self._is_loader_among_parts())
@@ -323,8 +355,9 @@ class StateInspection:
 
     def _is_array_saved(self, found: StateCandidate) -> bool:
         """Whether a saved array with the same values can stand in for this one."""
-        # The script makes a copy of saved weights again after a restart. That does not hold for
-        # weights that an optimizer updates: it would go on from its own stale ones.
+        # If the array equals saved weights, we assume that it is a copy that the script makes again
+        # after a restart. That does not hold for weights that an optimizer updates, or for a
+        # carried array: only handmade state counts for these.
         may_be_copy = id(found.value) not in self._trained_weight_ids and (
             found.kind is CandidateKind.WEIGHT or not self._is_carried(found)
         )
@@ -346,7 +379,12 @@ class StateInspection:
         )
 
     def _has_position(self, found: StateCandidate) -> bool:
-        """Whether a restart resumes this loader, or this iterator of a loader, at its position."""
+        """Whether a restart resumes this loader, or this iterator of a loader, at its position.
+
+        That holds if our callback for a trainer saves the position, if the script builds the data
+        from the result of ``run.restore``, or if a part saves the loader, its sampler or its
+        dataset.
+        """
         data = found.value
         place = found.place
         fields = fields_of(data)
@@ -376,6 +414,7 @@ class StateInspection:
         for loader in filter(is_data_source, self._parts.values()):
             if getattr(loader, "_index_sampler", loader) is fields.get("_index_sampler"):
                 return True
+        # KeepStep's own samplers keep track of the position.
         return type(batch_sampler).__module__.startswith("keepstep.")
 
 

@@ -5,6 +5,9 @@ every step. State is *carried*: its next value depends on its last one. We follo
 objects, so the answers are estimates.
 A key is "name" for a variable, and ".name" for an attribute or a string key. How the user spells a
 name never matters.
+
+The *running* lines are those on the call stack when ``run.step`` is called. The loops around them
+are the training loops.
 """
 
 from __future__ import annotations
@@ -80,6 +83,8 @@ class ScriptAnalysis:
             tree = ast.parse(source)
         except (SyntaxError, ValueError):
             return
+        # Rename the locals of the functions that are not running, so that they share no key with a
+        # variable of the training loop.
         _separate_scopes(tree, lines)
         loops = [loop for line in lines for loop in _loops_around(tree, line)]
         self._read_origins(tree, loops, variables)
@@ -91,6 +96,7 @@ class ScriptAnalysis:
                 # This function is running. Only the loops below can carry its local variables.
                 local_names = _find_locals(list(ast.walk(node)))
                 self.carried |= _StatementEffects(node.body).carried - local_names
+        # ``loops`` has the training loops, innermost first.
         for loop in loops:
             effects = _StatementEffects([loop])
             self.carried |= effects.carried
@@ -103,7 +109,11 @@ class ScriptAnalysis:
                 self.overwritten |= effects.overwritten
 
     def _read_function(self, function: ast.FunctionDef | ast.AsyncFunctionDef) -> None:
-        """Note what a function that is not running does to attributes and global variables."""
+        """Note what a function that is not running does to attributes and global variables.
+
+        Training may call it at each step. The exceptions are ``__init__``, which runs once, and the
+        methods that save or load state, of which we note only what they mention.
+        """
         if function.name.endswith(("state_dict", "_extra_state")):
             self.in_state_dict |= _keys_in(function)
         elif function.name != "__init__":
@@ -132,7 +142,12 @@ class ScriptAnalysis:
     def _read_origins(
         self, tree: ast.AST, loops: Sequence[ast.AST], variables: Mapping[str, Any]
     ) -> None:
-        """Note what the script derives from the restored step or state before it trains."""
+        """Note what the script derives from the restored step or state before it trains.
+
+        A restart computes such values again, so they need not be saved. We read the statements
+        outside the innermost training loop, ``loops[0]``, in the order of the source. So a value
+        that is derived from a derived one counts too.
+        """
         training_nodes = set(ast.walk(loops[0])) if loops else set()
         statements = (
             node
@@ -208,6 +223,7 @@ class _StatementEffects:
                 tested = self._trace_origins(_keys_in(node.test))
                 self._read_branches(node, (guards or set()) | tested)
             elif isinstance(node, ast.For):
+                # Note where each loop variable comes from. It is set afresh, and so reads nothing.
                 self._aliases |= dict(_pair_loop_variables(node.target, node.iter))
                 self._record_assignment(_target_keys(node.target), read=set(), guards=guards)
                 self._read(node.body, guards)
@@ -320,7 +336,11 @@ def _is_fetch(value: ast.AST) -> bool:
 
 
 def _find_in_place_change(node: ast.AST) -> tuple[str, set[str]] | None:
-    """Return (the key that an operation changes in place, the keys that it reads), or None."""
+    """Return (the key that an operation changes in place, the keys that it reads), or None.
+
+    The changed key is among the read ones if the new contents depend on the old. They do for ``x +=
+    1`` and ``x.mul_(2)``, but not for ``x.copy_(y)`` or ``torch.add(a, b, out=x)``.
+    """
     if isinstance(node, ast.AugAssign):
         return _key_of(node.target), _keys_in(node)
     if not (isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)):

@@ -68,15 +68,16 @@ class SavedStateIndex:
         return earlier_spans > 0 and self._furthest_ends[earlier_spans - 1] > (device, start)
 
     def has_values(self, array: Any) -> bool:
-        """Whether a saved array has the same values.
+        """Whether a saved array has the same values, judged by a sample of them.
 
-        It may be more precise, as master weights are.
+        The saved array may be more precise, as master weights are. After reading MAX_SAMPLED_ARRAYS
+        saved arrays we give up and return True, because we do not warn without evidence.
         """
         values = arrays.sample_values(array)
         for saved in self._arrays_by_size.get(arrays.local_size(array), ()):
             if id(saved) not in self._samples:
                 if len(self._samples) == MAX_SAMPLED_ARRAYS:
-                    return True  # no warning without evidence
+                    return True
                 self._samples[id(saved)] = arrays.sample_values(saved)
             saved_values = self._samples[id(saved)]
             if saved_values is not None and is_torch_tensor(array) and array.is_floating_point():

@@ -3,6 +3,11 @@
 We look at the parts and the script's variables after the first step, and again at snapshots: soon
 at first, then at growing distances. What changed between two looks and is not in that snapshot gets
 a warning.
+
+A *look* walks the objects that may be state, and takes a *mark* of each: a small sample to compare
+at the next look. ``trees`` is the state in the current step's snapshot. An object's
+``place.variable`` is the script's variable that leads to it, or empty if a part of ``run.restore``
+leads to it.
 """
 
 from __future__ import annotations
@@ -130,11 +135,13 @@ class UnsavedStateWatch:
         """Mark the objects that may be state, and warn about those that ``trees`` should hold."""
         walk = self._walk_objects(step, parts)
         if self._last_look_step:
+            # The steps since the restore must grow by this factor before the next look.
             backoff = BACKOFF if len(walk) < LARGE_WALK else LONG_BACKOFF
             self._next_look_step = self._restored_step + (step - self._restored_step) * backoff
         else:
             self._next_look_step = 0  # the second look comes with the next snapshot
 
+        # The adapter copies these live objects, so they are known to be saved.
         saved_variables = self._framework.saved_variables(parts)
         saved_ids = {id(variable) for variable in saved_variables}
         inspection = StateInspection(self._script, walk, parts, trees, saved_ids, self._in_place)
@@ -147,6 +154,7 @@ class UnsavedStateWatch:
             self._marks[found.place.path] = now
             if trees is not None and self._is_lost(inspection, found, before, now, step):
                 lost.append(found)
+        # Only a look with a snapshot can judge a new optimizer, so the extra look is now done.
         if trees is not None:
             self._has_new_optimizer = False
 
@@ -162,7 +170,9 @@ class UnsavedStateWatch:
         walk.walk_parts(parts, self.owners or ())
         walk.walk_variables(variables)
         found_ids = {id(found.value) for found in walk.candidates}
-        # Take only those that already trained at the last look.
+        # The adapter knows each optimizer that has made a step. Add those that the walk has missed,
+        # but only if they already trained at the last look: a script may create a new one at every
+        # step.
         hidden_optimizers = [
             optimizer
             for optimizer in self._framework.stepped_optimizers()
@@ -189,6 +199,8 @@ class UnsavedStateWatch:
         if found.kind is CandidateKind.OPTIMIZER and found.value in self._first_step_by_optimizer:
             return self._is_optimizer_lost(inspection, found, before, now)
         steps_since_look = step - self._last_look_step
+        # A loader that the training loop runs over has moved on, although its mark cannot show
+        # that.
         has_changed = inspection.is_looped_over(found) or (
             before is not None and inspection.has_changed(found, before, now, steps_since_look)
         )
@@ -205,14 +217,15 @@ class UnsavedStateWatch:
         place = found.place
         is_new = before is None or before.owner() is not found.value
         is_attribute = place.path != place.variable and not place.is_from_library
-        # A method, or the loop itself, may create an optimizer at each step.
+        # A method may put a new optimizer into an attribute at each step, or the loop may assign a
+        # new one. Such an optimizer carries nothing to the next step.
         if (is_new and is_attribute) or not self._script.overwritten.isdisjoint(place.keys):
             return False
-        # If the script has switched to this optimizer late, a restart would come up with the one
-        # that it replaced. Then it is lost even if it has no state.
-        first_watched_step = self._restored_step + 2
+        first_watched_step = self._restored_step + 2  # ``step_finished`` ignores the first step
         first_step = self._first_step_by_optimizer[found.value]
         began_late = is_new and first_step > max(self._last_look_step, first_watched_step)
+        # If the script has switched to this optimizer late, a restart would come up with the one
+        # that it replaced. Then it is lost even if it has no state.
         if began_late and place.variable:
             return True
         return not inspection.is_saved(found, before, now)

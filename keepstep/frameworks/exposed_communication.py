@@ -61,6 +61,7 @@ def exposed_share(events: Iterable[TraceEvent]) -> float | None:
             steps,
             [each for each in _keep_innermost(operations) if not _COLLECTIVE.search(each.name)],
         )
+        # The time that the collectives cover beyond computing is the time that nothing hides.
         if collectives:
             exposed_times_ns.append(
                 _covered_time(collectives + computing) - _covered_time(computing)
@@ -73,12 +74,14 @@ def _keep_innermost(operations: Sequence[TraceEvent]) -> list[TraceEvent]:
 
     They last as long as the collectives inside them, and would count as computing.
     """
+    # In this order, an operation that contains others comes right before the first of them.
     ordered = sorted(operations, key=lambda each: (each.lane, each.start, -each.end))
     innermost = []
     for operation, following in pairwise(ordered):
         contains_following = operation.lane == following.lane and following.end <= operation.end
         if not contains_following:
             innermost.append(operation)
+    # The loop has left out the last operation, which contains none.
     return innermost + ordered[-1:]
 
 

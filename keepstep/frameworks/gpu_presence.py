@@ -83,6 +83,7 @@ def require_gpus(
     assignment = read_gpu_assignment()
     if assignment is None or seen >= max(1, assignment.gpus // shares):
         return
+    # The variables like CUDA_VISIBLE_DEVICES that the job has changed since the agent set them.
     overridden = {
         name: value
         for name, value in _visibility_variables(os.environ).items()
@@ -95,7 +96,8 @@ def require_gpus(
     problem = find_node_problem()
     if problem:
         raise GpusMissing(f"{problem}. {mismatch}")
-    # The node is fine. The framework may leave some GPUs out, or only load data for another one.
+    # The node is fine, so it is only an error if the framework that trains sees no GPU at all. A
+    # framework may leave some GPUs out, or only load data for another one.
     if seen or not _trains_with(framework):
         return
     remedy = _WRONG_BUILD.format(framework=framework) if _ask_drivers() else _NO_DRIVER
@@ -108,7 +110,11 @@ def require_gpus(
 
 
 def _trains_with(title: str) -> bool:
-    """Return whether the job names this framework, or the script has started its run with it."""
+    """Return whether the job names this framework, or the script has started its run with it.
+
+    ``title`` is the framework's name in a sentence, such as "PyTorch". A trainer counts as the
+    framework that it runs on. Starting a run imports the module of the framework's adapter.
+    """
     name, row = next((name, row) for name, row in BASES.items() if row.title == title)
     return (
         base_framework(os.environ.get("KEEPSTEP_FRAMEWORK") or name) == name
@@ -121,6 +127,7 @@ def find_node_problem() -> str:
     assignment = read_gpu_assignment()
     if assignment is None:
         return ""
+    # Each installed driver answers with its number of GPUs, or with an error text.
     answers = _ask_drivers()
     if not answers:
         return ""
@@ -130,9 +137,11 @@ def find_node_problem() -> str:
             return ""
         return f"{NODE_LACKS_GPUS}: it finds only {max(counts)} of {assignment.gpus} GPUs"
     driver_error = answers[0]
+    # No driver could count. The table of known errors matches a text only after "CUDA".
     match = find_fault(f"CUDA {driver_error}")
     is_user_error = match is not None and match.fault is GpuFault.USER
-    # The job's own libraries cause such an error. But here, "no device" is the node's fault.
+    # The job's own libraries cause a user error, so the node is fine. The exception is "no device":
+    # we have asked for the assigned GPUs, so the job cannot have hidden them.
     if is_user_error and not driver_error.startswith(NO_DEVICE):
         return ""
     return f"{NODE_LACKS_GPUS} with {driver_error}"
@@ -162,6 +171,7 @@ def _ask_driver(vendor: GpuVendor, env: dict[str, str]) -> str:
     )
     program = Path(__file__).parents[1] / "accelerators" / "driver_probe.py"
     library_path = loaded.group() if loaded else library
+    # With -IS, Python ignores the job's PYTHONPATH and packages, which the probe does not need.
     command = [sys.executable, "-IS", str(program), library_path, *functions]
     try:
         return subprocess.run(

@@ -2,6 +2,8 @@
 of arrays.
 
 All state belongs to its rank, because we cannot know whether ranks hold equal copies.
+
+The "parts" are the objects that the script has passed to ``run.restore``, by name.
 """
 
 from __future__ import annotations
@@ -55,6 +57,8 @@ class PlainAdapter(FrameworkAdapter):
         for name, part in parts.items():
             state = own.parts[name]
             if is_tree(part):
+                # Read into the script's own arrays, except at the paths where training had put
+                # other arrays. Something may still use the original ones there.
                 state = fill_in_place(state, part, own.replaced.get(name, ()))
             restored[name] = restore_part(part, state, self.from_node)
         set_random_state(own.random)

@@ -16,9 +16,10 @@ from keepstep.patches.patch import LibraryPatch
 def stop_before_profilers(
     patch: LibraryPatch, stop: Callable[[], None], starts: Iterable[tuple[Any, str]]
 ) -> Iterator[None]:
-    """Call ``stop`` before each function in ``starts``, given as (owner, name).
+    """Return a context that calls ``stop`` before the script starts a profiler.
 
-    Raises RuntimeError if the patch is off.
+    ``starts`` lists the functions that start one, as (owner, name). ``stop`` ends our profile.
+    Raises RuntimeError if the patch is off: the user has disabled it, or wrapping has just failed.
     """
 
     def stop_first(start: Any, /, *args: Any, **options: Any) -> Any:

@@ -357,6 +357,7 @@ def load_adapter_class(name: str | None, strategy: str | None) -> type[Framework
     frameworks = {
         framework: row for framework, row in FRAMEWORKS.items() if row.adapter is not None
     }
+    # A plain job may run a script of any framework, so it gets that framework's adapter too.
     if name in (None, "plain"):
         imported = [framework for framework, row in frameworks.items() if row.module in sys.modules]
         name = imported[0] if imported else "plain"

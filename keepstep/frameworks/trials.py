@@ -1,5 +1,8 @@
 """Prepares a rank for a trial: seeds the libraries that its script has imported, and can turn their
 mixed precision off.
+
+A trial is one job of a study. To compare precisions, a study has two runs: one as the script is,
+and an "fp32 run" without mixed precision, which serves as the reference.
 """
 
 from __future__ import annotations
@@ -104,6 +107,7 @@ def seed_libraries(seed: int) -> None:
 
 def prepare_comparison(trial: TrialConfig, may_seed: bool) -> None:
     """Make this process comparable with one that uses another precision."""
+    # ``may_seed``: the script has not seeded the generators yet, so we override nothing.
     if may_seed:
         seed_libraries(trial.seed)
     for name, force_fp32 in FORCE_FP32.items():
@@ -119,6 +123,7 @@ def find_fp32_problem(parts: Mapping[str, Any]) -> str | None:
         half_dtypes = [dtype for dtype in _list_data_types(part) if dtype.endswith("float16")]
         if half_dtypes:
             return STILL_HALF.format(name=name, dtype=half_dtypes[0])
+    # ``switches`` is empty if we have found no mixed precision to turn off.
     return None if switches else UNCHANGED
 
 

@@ -51,6 +51,8 @@ def find_untested_libraries() -> Iterator[str]:
     """
     for module in (*SUPPORTED, *_ALIASES):
         library = _ALIASES.get(module, module)
+        # A trainer's version matters only if our callback for it is loaded. Any other library
+        # matters once it is imported.
         if _CALLBACKS.get(library, module) not in sys.modules:
             continue
         # Other libraries import DeepSpeed unasked, so it counts only once it is initialized.

@@ -8,6 +8,9 @@ processes that it asks for:
 - Another number, and it is the only rank of its node: it starts them all, as it does without
   KeepStep. They get no snapshots.
 - Otherwise it fails, because several copies of one training would overwrite each other's files.
+
+*Our store* is the key-value store that KeepStep runs on the job's MASTER_PORT, where the ranks
+meet. ``_USES_OUR_STORE`` is the variable that makes PyTorch connect to it instead of opening one.
 """
 
 from __future__ import annotations
@@ -121,7 +124,8 @@ def _match_ranks(parse: Callable[[], LaunchCommand | None]) -> LaunchCommand | N
         assert launch is not None
         _check_size(launch)
     except BadCommand as problem:
-        # The tool must not run in here, or its errors would name this as their cause.
+        # Return, and let the caller run the tool. Inside this ``except``, the tool's own errors
+        # would show ``problem`` as their cause.
         _require_single_rank(problem)
         return None
     return launch
@@ -158,11 +162,13 @@ def _launch_agent(
     asked = LaunchCommand(
         "torchrun", [], {"nnodes": str(nodes), "nproc_per_node": str(config.nproc_per_node)}, []
     )
+    # None means that torchrun asks for other ranks than the job's, and may start them itself.
     if _match_ranks(lambda: asked) is None:
         return _launch_all(api, config, partial(original, config, entrypoint, args, **options))
     rank = read_environment().place.rank
     if rank == 0:  # torchrun keeps these options private, so we cannot tell whether they are set
         print(_NO_LOG_FILES, file=sys.stderr, flush=True)
+    # ``elastic_launch`` may pass a function instead of a program. Call it in this process.
     if callable(entrypoint):
         os.environ.update(_launch_variables())
         with exclusive_launch():
@@ -172,20 +178,23 @@ def _launch_agent(
 
 
 def _launch_all(api: ModuleType, config: LaunchConfig, launch: Callable[[], Any]) -> Any:
-    """Let torchrun start its own processes.
+    """Let torchrun start its own processes, by calling ``launch``.
 
-    If the first of them to fail got SIGKILL, pass that on to the whole rank.
+    If one of the first to fail got SIGKILL, kill the whole rank too. Otherwise torchrun would turn
+    the kill into an ordinary error, and KeepStep would blame the script.
     """
     job = _job_variables()
     host, _, port = config.rdzv_endpoint.rpartition(":")
     # Our store listens on the job's port, so torchrun's rendezvous needs another one.
     if _USES_OUR_STORE in job and port == job["MASTER_PORT"] and config.max_nodes == 1:
         config.rdzv_endpoint = f"{host}:{_find_free_port()}"
-    config.max_restarts = 0  # only after our restart does a trainer look for its checkpoints
+    # KeepStep must do the restarts, because only then does a trainer look for its checkpoints.
+    config.max_restarts = 0
     try:
         return launch()
     except api.ChildFailedError as error:
         failures = error.failures.values()
+        # torchrun kills the survivors much later, and those kills do not count.
         same_failure_until = min(failure.timestamp for failure in failures) + _SAME_FAILURE_S
         if any(
             failure.exitcode == -signal.SIGKILL and failure.timestamp <= same_failure_until
@@ -198,9 +207,9 @@ def _launch_all(api: ModuleType, config: LaunchConfig, launch: Callable[[], Any]
 def _launch_one_process(
     launch: ModuleType, original: Callable[[Any], None], args: Namespace
 ) -> None:
-    """Run what accelerate starts without GPUs, or with a single one.
+    """Stand in for accelerate's ``simple_launcher``, which it uses without GPUs or with one.
 
-    Its variables would make each rank train alone.
+    Its variables would make each rank train alone. So with several ranks, we put the job's back.
     """
     if getattr(args, "mpirun_hostfile", None):
         _require_single_rank(
@@ -242,18 +251,20 @@ def _create_store(
 ) -> Store:
     """Wrap PyTorch's function that connects to the store at a port, or opens it.
 
-    ``job`` has torchrun's variables as KeepStep set them for this rank.
+    ``job`` has torchrun's variables as KeepStep set them for this rank. Two cases need help: the
+    script has chosen its own port, or a second launch tool of the command meets in our store.
     """
     from torch.distributed import PrefixStore
 
     is_our_port = str(port) == job["MASTER_PORT"]
+    # The script has chosen the port, as it does for mp.spawn, so no store listens there yet. Hide
+    # our variable, so that PyTorch opens one. A real torchrun has another run id and its own store.
     if (
         not is_our_port
         and os.environ.get("TORCHELASTIC_RUN_ID") == job["TORCHELASTIC_RUN_ID"]
         and _USES_OUR_STORE in os.environ
     ):
         old_value = os.environ.pop(_USES_OUR_STORE)
-        # The script has chosen the port, as it does for mp.spawn, so no store listens there yet.
         try:
             return original(hostname, port, *args, **options)
         finally:

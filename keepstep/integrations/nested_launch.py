@@ -4,6 +4,9 @@ Each rank runs the whole command. As under the real tool, a node's processes sta
 before it, all get the same arguments, and the lines after it wait for all of them.
 
 One shell per node would not do: we cannot know beforehand whether a script has such a tool.
+
+So each launch has two barriers for the ranks of a node: one before the process, and one after it. A
+rank shows its *arrival* at a barrier in a file, with the barrier's number and its command.
 """
 
 from __future__ import annotations
@@ -66,7 +69,8 @@ def exclusive_launch() -> Iterator[None]:
     if config.place.world_size == 1:
         yield
         return
-    # A launched process may run a tool itself.
+    # A launched process may run a tool itself. That one needs another lock than the outer launch,
+    # which still holds its own.
     outer_launch = os.environ.get(LAUNCH_VARIABLE, "none")
     path = _node_files(config).launch_lock(config.place.rank, config.place.generation, outer_launch)
     with open(path, "a") as lock:
@@ -89,9 +93,12 @@ def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
     config = read_environment()
     if config.place.rank == 0 and config.place.local_world_size > 1:
         print(_EACH_RANK, file=sys.stderr, flush=True)
+    # This count is equal on all ranks, and tells the launch from earlier ones. The process gets it,
+    # so that it uses other keys in the job's store.
     earlier_barriers = _read_arrival(config, config.place.rank).barriers
     requested_command = command
-    # All take the first rank's command. Theirs may differ, as with --output_dir out/$(date +%s).
+    # Wait at the first barrier, and take the first rank's command. The ranks' own may differ, as
+    # with --output_dir out/$(date +%s). Warn only if they differ in more than times, ids and ports.
     command = _wait_for_node(config, requested_command)
     if stable_words(command) != stable_words(requested_command):
         print(f"keepstep: {_OTHER_ARGUMENTS}", file=sys.stderr, flush=True)
@@ -104,6 +111,7 @@ def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
         )
     own_command = [word.replace("${local_rank}", str(config.place.local_rank)) for word in command]
     exit_code = subprocess.call(own_command, env={**env, LAUNCH_VARIABLE: str(earlier_barriers)})
+    # Kill the whole rank too, or the shell around us would report an error of the script.
     if exit_code == -signal.SIGKILL:
         kill_rank()
     if exit_code:
@@ -112,7 +120,7 @@ def run_rank_process(command: list[str], env: Mapping[str, str]) -> None:
             _arrive(config, command)
         # A negative code is a signal. Report it as a shell does.
         raise SystemExit(exit_code if exit_code > 0 else 128 - exit_code)
-    _wait_for_node(config, command)
+    _wait_for_node(config, command)  # the second barrier
 
 
 def kill_rank() -> None:
@@ -139,6 +147,7 @@ def _wait_for_node(config: RankConfig, command: list[str]) -> list[str]:
     for rank in range(first_rank, first_rank + config.place.local_world_size):
         while not _has_ended(config, rank) and _read_arrival(config, rank).barriers < barriers:
             time.sleep(POLL_S)
+        # Read again, because the rank may have arrived just before it ended.
         if _read_arrival(config, rank).barriers < barriers:
             refuse_launcher(
                 config,

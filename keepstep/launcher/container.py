@@ -9,6 +9,10 @@ the job's mark, so no sweep kills them before they have removed the container.
 
 The container of a warm launcher stays after its command has returned. It ends with that launcher
 and the last of its forks.
+
+The "engine" is the program that runs containers, such as Podman. A job's "mark" is a variable in
+the environment of its processes, by which a cleanup "sweep" finds them. A warm launcher is a daemon
+that keeps a framework imported.
 """
 
 from __future__ import annotations
@@ -100,12 +104,14 @@ def run_on_host() -> NoReturn:
         "files": files,
     }
     connection = _start_engine(container, Path(file).with_name(f"container-{os.getpid()}.socket"))
+    # Descriptors can travel only with some data, so send one byte. ``request`` has their numbers.
     socket.send_fds(connection, [b"."], files)
     connection.sendall(json.dumps(request).encode() + b"\n")
     # A negative code is a signal. If no code arrives, the command counts as killed.
     code = -signal.SIGKILL.value
     with contextlib.suppress(OSError, ValueError):
         code = int(connection.recv(16))
+    # Die from the same signal as the command, so that our caller sees the same status.
     if code < 0:
         with contextlib.suppress(OSError):  # SIGKILL has no handler
             signal.signal(-code, signal.SIG_DFL)
@@ -145,6 +151,8 @@ def _start_engine(container: ContainerCommand, address: Path) -> socket.socket:
             umask=0o022,
         )
         try:
+            # Wait until ``run_in_container`` connects. If the engine exits first, its output says
+            # why.
             while not select.select([listener], [], [], POLL_S)[0]:
                 if engine.poll() is not None:
                     output.seek(0)
@@ -163,12 +171,15 @@ def run_in_container() -> NoReturn:
     path of the socket.
     """
     folder, name = os.path.split(sys.argv[1])
+    # The whole path may be too long for a socket.
     os.chdir(folder)
     connection = socket.socket(socket.AF_UNIX)
     connection.connect(name)
     _, files, _, _ = socket.recv_fds(connection, 1, MOST_FILES)
     request = json.loads(connection.makefile("rb").readline())
     env = _merge_variables(os.environ, request["env"])
+    # KEEP_WHILE names a path. While it exists, a daemon that the command starts may stay. That
+    # daemon is a warm launcher, which needs the container's own variables for later jobs.
     keep_while = env.pop(KEEP_WHILE, None)
     if keep_while:
         env[CONTAINER_VARIABLES] = json.dumps(dict(os.environ))
@@ -180,6 +191,7 @@ def run_in_container() -> NoReturn:
     child = os.fork()
     if child == 0:
         os.umask(request["umask"])
+        # The descriptors have arrived under new numbers, but the command expects the host's.
         host_numbers = dict(zip(files, request["files"], strict=True))
         _execute(request["command"], env, request["cwd"], host_numbers)
     code = None
@@ -189,6 +201,7 @@ def run_in_container() -> NoReturn:
             break
         os.read(wake_read, 4096)
         code = _reap(child)
+    # What a successful command has left running counts as its daemons.
     daemons = list_children() if keep_while and code == 0 else []
     end_orphans(daemons)
     with contextlib.suppress(OSError):
@@ -211,6 +224,7 @@ def _wait_for_daemons(daemons: list[int], keep_while: str, wake_read: int) -> No
             if not any(map(_has_job_mark, tree)):
                 for pid in tree:
                     send_signal(pid, signal.SIGKILL)
+        # Sleep until a child ends or the next check is due, and reap those that have ended.
         if select.select([wake_read], [], [], DAEMON_CHECK_S)[0]:
             os.read(wake_read, 4096)
         for pid in list_children():

@@ -53,6 +53,7 @@ def inject_fault(
     ``python``: the rank was forked from our interpreter. ``hang_is_detected``: KeepStep would
     notice its hang. Raises ValueError if the drill cannot work.
     """
+    # These faults need a signal handler to run. The state "T" means that the process is stopped.
     if fault in ("exit", "hang", "oom") and read_process_state(pid) == "T":
         raise ValueError(
             f"process {pid} is stopped (SIGSTOP) and cannot react; "
@@ -63,6 +64,7 @@ def inject_fault(
             "KeepStep cannot detect a hang: the script reports no steps; "
             "set timeouts.silence_s or call keepstep.start()"
         )
+    # Only a fork of our interpreter has the handlers for these two.
     if fault in ("hang", "oom") and not python:
         raise ValueError(
             f"the drill {fault} needs a command of the form [python, script.py, ...] or [python, "

@@ -35,9 +35,11 @@ def main() -> None:
     link = socket.socket(fileno=int(sys.argv[2]))
     link.set_inheritable(False)
     data, streams, _, _ = socket.recv_fds(link, MESSAGE_BYTES, 3)
+    # The agent has closed the socket without an order.
     if not data:
         return
     order: StartExec = decode_message(data, StartExec)
+    # Become the parent of any daemon that the command starts, so that we can end it below.
     adopt_orphans()
     pid = os.fork()
     if pid == 0:
@@ -77,6 +79,7 @@ def _exec_command(order: StartExec, streams: list[int]) -> NoReturn:
             os.close(fd)
         if os.isatty(0):  # make it the controlling terminal
             fcntl.ioctl(0, termios.TIOCSCTTY, 0)
+        # Ignored and blocked signals survive an exec, so reset them.
         for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
             signal.signal(number, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())  # Ray blocks SIGINT in its workers

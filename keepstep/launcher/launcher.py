@@ -6,6 +6,13 @@
 - When its socket to the agent closes, it ends its children and itself. Nothing outlives the agent.
 - For each running rank it keeps a standby, which becomes a rank of the next generation. That saves
   a large part of a restart.
+
+A "generation" is one start of all ranks, and has its own "store": a child process in which the
+ranks meet. A rank starts "cold" if it executes a new interpreter instead of staying a fork. A
+"careful" launcher tries each library's import in a fork first. A "warm launcher" belongs to the
+node, and forks launchers that already have their imports.
+
+Methods that fork return twice: None in the launcher, and a ``ForkedChild`` in the child.
 """
 
 from __future__ import annotations
@@ -115,6 +122,8 @@ class Launcher:
 
         In a forked child, return its role.
         """
+        # This pipe becomes readable whenever a child ends. Python writes to it only for a signal
+        # that has a handler, so install an empty one.
         wake_read, wake_write = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         signal.signal(signal.SIGCHLD, lambda *_: None)
         signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
@@ -137,6 +146,7 @@ class Launcher:
             ready = selector.select(self._select_timeout_s())
             if self.terminations:
                 self.advance_terminations()
+            # While no rank is being terminated, ``select`` times out only if a standby is missing.
             elif not ready:
                 child = self.fork_standby()
                 if child is not None:
@@ -151,6 +161,7 @@ class Launcher:
                     data, fds, _, _ = socket.recv_fds(self.link, MESSAGE_BYTES, 4)
                 except ConnectionResetError:  # the agent died before it read our messages
                     data = b""
+                # The agent has closed its socket, and nothing may outlive the agent.
                 if not data:
                     self.end_all(keep_stores_after=None)
                     return None
@@ -197,6 +208,7 @@ class Launcher:
     def fork_standby(self) -> ForkedChild | None:
         """Fork a process that waits to become a rank. Only in that child, return its task."""
         parent_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        # The order must fit into the socket's buffer as one message.
         parent_end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * MESSAGE_BYTES)
         with child_end:
             try:
@@ -270,6 +282,7 @@ class Launcher:
             code = os.waitstatus_to_exitcode(status)
             for termination in self.terminations.values():
                 termination.child_ended(pid, code)
+            # A rank that got SIGTERM ends only with its last process: see ``advance_terminations``.
             if pid in self.ranks and pid not in self.terminations:
                 self.end_rank(pid, code)
             if pid in self.standbys:
@@ -286,11 +299,13 @@ class Launcher:
         self.report(Exited(self.ranks.pop(pid), pid, time.time(), code))
 
     def advance_terminations(self) -> None:
-        """Continue the termination of ranks that got SIGTERM."""
+        """Continue the termination of ranks that got SIGTERM, and report those that have ended."""
+        # Any child that we did not fork is an adopted orphan. Group these by the pid of their rank.
         orphans: dict[int, list[int]] = {pid: [] for pid in self.terminations}
         for pid in set(list_children()) - {*self.ranks, *self.standbys, *self.stores}:
             orphans.setdefault(self.find_owning_rank_pid(pid), []).append(pid)
         for pid, termination in list(self.terminations.items()):
+            # ``advance`` signals the next processes, and returns False once none is left.
             if not termination.advance(orphans[pid]):
                 self.end_rank(pid, termination.exit_code())
 
@@ -321,9 +336,11 @@ class Launcher:
         """
         deadline = time.monotonic() + _KILL_TIMEOUT_S
         for pid in list(self.ranks):
-            # A new fork without its own session is killed by pid below.
+            # Kill each rank's process group. A new fork may not have one yet, and is killed by its
+            # pid below.
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(pid, signal.SIGKILL)
+        # When a child dies, we adopt its children. So repeat until none is left.
         while True:
             kept: set[int] = set()
             if keep_stores_after is not None:
@@ -333,6 +350,7 @@ class Launcher:
                         kept.add(pid)
             remaining = [pid for pid in list_children() if pid not in kept]
             if not remaining or time.monotonic() > deadline:
+                # Report the end of the ranks that had got SIGTERM, which ``reap`` leaves open.
                 if self.terminations:
                     self.advance_terminations()
                 return remaining
@@ -460,6 +478,7 @@ def _warm_up(
     adopt_orphans()
     reset_signals()
     gc.disable()  # garbage collection would add a fifth to the import time
+    # Imports may change the variables, and a careful launcher must start with the original ones.
     environment = dict(os.environ)
     try:
         ready = ready or _prepare(config, careful)
@@ -477,6 +496,7 @@ def _prepare(config: LauncherConfig, careful: bool) -> Ready:
     problem = preload_framework(config.framework)
     if problem:
         return Ready(problem)
+    # Check a launch tool in the command, such as torchrun, and apply its settings.
     problem = apply_launch(config)
     if problem:
         return Ready(problem, bad_command=True)
@@ -499,6 +519,8 @@ def find_cold_reason(config: LauncherConfig) -> str | None:
 
 def find_job_libraries(config: LauncherConfig, loaded: Collection[str]) -> list[str]:
     """Return the libraries to preload for the job's program, given the ``loaded`` modules."""
+    # These are libraries that the program's own libraries import later, so its source does not show
+    # them.
     implied = list(FRAMEWORKS[config.framework].libraries)
     if "ACCELERATE_USE_DEEPSPEED" in os.environ:
         implied.append("deepspeed")
@@ -513,6 +535,7 @@ def load_libraries(config: LauncherConfig, careful: bool) -> Ready:
     """
     program = parse_job_program(config)
     cold_reason = find_cold_reason(config)
+    # A fork runs `python -m` through a private function of runpy. Raise now if that is missing.
     if program is not None and program.kind == "module":
         RUN_MODULE.check(runpy=importlib.import_module("runpy"))
     if program is None or cold_reason:
@@ -527,6 +550,7 @@ def load_libraries(config: LauncherConfig, careful: bool) -> Ready:
             raise
         # The import passed its trial in a fork, but is unsafe here. So the ranks start cold.
         return Ready(None, str(error))
+    # Check again, because the program may also notice the modules that we have just loaded.
     has_imported = len(sys.modules) > modules_before
     cold_reason = cold_start_reason(program, sys.modules, os.environ) if has_imported else None
     return Ready(None, cold_reason, left_to_ranks=left_to_ranks)
@@ -566,6 +590,7 @@ def _run_child(child: ForkedChild, config: LauncherConfig, cold: str | None) -> 
     match child.task:
         case StandbyTask(ranks):
             received = wait_for_order(child.fd, Path(config.shm), ranks)
+            # The launcher no longer needs this standby.
             if received is None:
                 os._exit(0)
             order, log_fd = received

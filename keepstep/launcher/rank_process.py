@@ -57,6 +57,7 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
 
     ``cold``: the command needs a new interpreter.
     """
+    # With its own session, the rank and its children can be killed as one process group.
     os.setsid()
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     # Ray blocks SIGINT in its workers, and the launcher inherits that.
@@ -67,6 +68,8 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     files = NodeFiles(Path(config.shm))
     error_file = files.error(order.rank)
     try:
+        # Create the page on which the rank shows its steps to the agent. The order may already name
+        # a step after which the rank must pause.
         with contextlib.closing(
             StatusPage.create(files.status_page(order.rank), order.generation, os.getpid())
         ) as status_page:
@@ -79,12 +82,17 @@ def run_rank(config: LauncherConfig, order: StartRank, log: int, cold: bool) -> 
     _raise_oom_score()
     command = rank_command(config.framework, config.command, int(order.env.get("LOCAL_RANK", 0)))
     command = add_arguments(command, order.arguments)
+    # These are the arguments of ``restart.resume``. Record them, so that the rank can leave them
+    # out when it recognizes its trainings by their command.
     if order.arguments:
         os.environ[RESUME_VARIABLE] = json.dumps(order.arguments)
         # If a preloaded library has read ``sys.argv``, it has missed these arguments.
         cold = cold or any(ARGV in read for read in VARIABLES_READ_BY_IMPORT.values())
     program = parse_python(command)
+    # Give KeepStep's hooks for libraries to each interpreter that this rank starts.
     sitecustomize.export_hooks()
+    # Three cases: execute a command that is not Python, execute a new interpreter, or run the
+    # program in this fork.
     if program is None:
         return _exec_command(command, error_file)
     # ``report_error`` needs these, perhaps in a new interpreter.
@@ -117,15 +125,16 @@ def _report_setup_error(error: OSError, error_file: Path) -> None:
 
 def _prepare_interpreter(generation: int) -> None:
     """Prepare the launcher's forked interpreter for the user's program."""
-    install_drill_handlers()
-    set_library_ranks()
-    repeat_failures()
+    install_drill_handlers()  # for faults that a user injects on purpose
+    set_library_ranks()  # the preloaded libraries were imported without a rank
+    repeat_failures()  # warn in this rank's log about patches that failed in the launcher
     # At exit, triton would list the objects that the launcher has frozen as leaks.
     if "triton" in sys.modules:
         atexit.register(gc.unfreeze)
     sitecustomize.install_hooks()
     _draw_seeds()
-    # A trial begins with the seed that its study has chosen, but restarts like any job.
+    # A trial is a short run in a study. It begins with the seed that the study has chosen, but
+    # restarts like any job.
     if "KEEPSTEP_TRIAL" in os.environ and generation == 0:
         seed_libraries(json.loads(os.environ["KEEPSTEP_TRIAL"])["seed"])
 
@@ -141,6 +150,8 @@ def _watch_imports(
     pid = os.getpid()
 
     def on_missed_variable(variable: str, library: str) -> None:
+        # Starting over is impossible in a fork of the rank, after the rank has joined its group,
+        # and once it has children.
         is_late = os.getpid() != pid or has_joined() or bool(list_children())
         if is_late:
             reason = EventReason.VARIABLE_IGNORED
@@ -170,11 +181,13 @@ def reset_signals() -> None:
 
     The launcher may inherit ignored signals, for example from a shell's background command.
     """
+    # Python ignores the first two on purpose, and the other two cannot be changed.
     untouched = {signal.SIGPIPE, signal.SIGXFSZ, signal.SIGKILL, signal.SIGSTOP}
     for number in signal.valid_signals() - untouched:
         if signal.getsignal(number) not in (signal.SIG_DFL, None):
             signal.signal(number, signal.SIG_DFL)
-    # The launcher itself must not react to SIGINT.
+    # Ranks need Python's usual handler for SIGINT. The launcher itself must not react to that
+    # signal, so it blocks it, and each rank unblocks it.
     signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT,))
     signal.signal(signal.SIGINT, signal.default_int_handler)
 

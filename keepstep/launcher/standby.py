@@ -58,6 +58,8 @@ def prefault_pages(rank: int) -> None:
             entries = pagemap.read((end - start) // _PAGE_BYTES * _PAGEMAP_ENTRY_BYTES)
             # The highest byte of each entry has the page's flags.
             page_flags = entries[_PAGEMAP_ENTRY_BYTES - 1 :: _PAGEMAP_ENTRY_BYTES]
+            # Find each run of pages that the rank has read or written, and have the kernel fault in
+            # the same addresses here.
             for pattern, advice in (
                 (_READ_PAGES, _POPULATE_READ),
                 (_WRITTEN_PAGES, _POPULATE_WRITE),

@@ -53,6 +53,7 @@ def serve_store(order: OpenStore, shm: Path, port_pipe: int) -> None:
     )
     gate = StoreProxy(listener, shm)
     threading.Thread(target=gate.run, name="keepstep-gate", daemon=True).start()
+    # The store listens on the gate's inner socket, so only relayed connections reach it.
     create_store = partial(
         TCPStore,
         order.host,
@@ -65,6 +66,7 @@ def serve_store(order: OpenStore, shm: Path, port_pipe: int) -> None:
         store = create_store()
     except NotImplementedError:  # before torch 2.8, only the server without libuv takes a socket
         store = create_store(use_libuv=False)
+    # The launcher waits for this line, and reports the port to the agent.
     os.write(port_pipe, f"{store.port}\n".encode())
     os.close(port_pipe)
     while True:
@@ -115,8 +117,9 @@ class StoreProxy:
                 untrusted_peer = describe_untrusted_peer(
                     self._shm, to_endpoint(outer.getsockname()), to_endpoint(peer)
                 )
-                # After a reset, the peer's port may belong to someone else. So check for one only
-                # after the peer is identified.
+                # None means that the peer is trusted. We have identified it by its port, which may
+                # belong to someone else if the peer has reset the connection. So check for a reset,
+                # and do it last.
                 if untrusted_peer is None and not was_reset(outer):
                     relay = asyncio.create_task(self._relay(outer))
                     relays.add(relay)

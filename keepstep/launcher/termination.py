@@ -105,18 +105,22 @@ class RankTermination:
         ``orphans``: the rank's processes whose parents have ended. An orphan counts until its exit
         code is known, even if it has ended.
         """
+        # Each living process without a parent in the rank is the root of a tree. Read those trees.
         unreaped = [self.root, *orphans] if self.root_exit_code is None else list(orphans)
         roots = [pid for pid in unreaped if read_process_state(pid) not in (None, "Z")]
         pids = (pid for root_pid in roots for pid in (root_pid, *list_descendants(root_pid)))
         tree = {process.pid: process for process in map(read_process, pids) if process is not None}
+        # Helpers, such as data loader workers, get no SIGTERM, because a program may need them
+        # while it saves.
         helpers = [pid for pid in roots if pid != self.root and pid in tree and tree[pid].is_helper]
         programs = [pid for pid in roots if pid not in helpers]
-        # If only readers of pipes are left, no program remains that the helpers could work for.
+        # Kill the helpers once no program is left that they could work for. A reader of a pipe,
+        # such as `tee`, does not count as one.
         if all(pid in tree and tree[pid].input_pipe for pid in programs):
             for pid in helpers:
                 send_signal(pid, signal.SIGKILL)
         for pid in pids_to_signal(programs, tree, self.signaled):
-            # Give a reader some time to end by itself.
+            # The writers of this process's pipe have ended, so give it some polls to end by itself.
             if (
                 tree[pid].input_pipe is not None
                 and self.reader_poll_counts.setdefault(pid, 0) < READER_POLLS
@@ -135,10 +139,11 @@ class RankTermination:
             self.other_exit_codes.append(code)
 
     def exit_code(self) -> int:
-        """Return the rank's exit code.
+        """Return the rank's exit code, which is usually that of its first process.
 
-        If SIGTERM ended the first process at once, those of the processes that it started count
-        instead.
+        If SIGTERM has simply killed that process, as it does a shell, the programs that it started
+        know better how the rank has ended. Then return their first failure, or 0. Those that
+        SIGTERM has killed too do not count.
         """
         assert self.root_exit_code is not None
         deliberate_codes = [
@@ -161,6 +166,7 @@ def read_process(pid: int) -> ProcessTreeEntry | None:
     except OSError:
         return None
     reads, *writes = (_pipe_name(pid, fd) for fd in range(3))
+    # A shell makes its background commands ignore SIGINT and SIGQUIT, which gives them away.
     ignored = int(status["SigIgn"], 16)
     background = ignored & _BACKGROUND_SIGNAL_MASK == _BACKGROUND_SIGNAL_MASK
     return ProcessTreeEntry(

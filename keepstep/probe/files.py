@@ -46,6 +46,8 @@ def measure_files(work: Path, walk_s: float = WALK_S) -> PreflightProbe:
     is_complete = True
     files: list[tuple[str, int]] = []
     visited_inodes: set[tuple[int, int]] = set()
+    # Walk the inputs first, where every file is data. In the rest of the folder, code does not
+    # count.
     for top, is_input in ((work / INPUTS, True), (work, False)):
         for file in _walk(str(top), is_input, visited_inodes):
             if file:

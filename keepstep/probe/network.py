@@ -40,6 +40,7 @@ def measure_network(all_reduce: AllReduce, rank: int, ranks: int) -> tuple[float
             return perf_counter() - start
 
         run()  # compiles, connects, and brings the ranks in step
+        # Decide by the medians over all ranks, so that they all take the same branch.
         own_times = [timed(), perf_counter() - started_at]
         once_s, elapsed_s = np.median(all_gather(all_reduce, rank, ranks, own_times), axis=0)
         if once_s < long_enough_s and elapsed_s < LIMIT_S:
@@ -51,11 +52,13 @@ def measure_network(all_reduce: AllReduce, rank: int, ranks: int) -> tuple[float
         return typical_s, typical_s >= long_enough_s or elapsed_s >= LIMIT_S
 
     latency, _ = time_all_reduce(size=4, long_enough_s=0.0)
+    # Stop at the first size whose time is well above the latency, or at the largest size.
     for size in SIZES:
         long_enough_s = 0.0 if size == SIZES[-1] else latency + max(latency, LONG_ENOUGH_S)
         seconds, is_last = time_all_reduce(size, long_enough_s)
         if is_last:
             break
+    # The bandwidth shows only if the transfer has taken at least as long as the latency.
     if seconds >= 2 * latency:
         # In a ring all-reduce, each rank sends so many bytes.
         bus_bytes = size * 2 * (ranks - 1) / ranks

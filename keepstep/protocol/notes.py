@@ -75,6 +75,8 @@ def read_notes(shm: Path, known: Collection[str]) -> dict[str, RankNote]:
     if not names:
         return {}
     notes = {}
+    # Limit the notes of each reason. The first one over the limit becomes a note that says so, and
+    # later ones are dropped.
     counts = Counter(map(_parse_reason, known))
     for name in sorted(names):
         reason = _parse_reason(name)

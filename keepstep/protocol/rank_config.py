@@ -95,6 +95,8 @@ class RankConfig:
     def variables(self) -> dict[str, str]:
         """Return this config, except ``master``, as variables for ``read_environment``."""
         env = {f"KEEPSTEP_{name.upper()}": str(value) for name, value in asdict(self.place).items()}
+        # ``_VARIABLES`` describes the variable of each other field. ``for_none`` is its text for
+        # None. Without such a text, the variable is left out.
         for name, variable in _VARIABLES.items():
             value = getattr(self, name)
             if value is None:

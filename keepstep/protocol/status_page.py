@@ -198,6 +198,7 @@ class StatusPage:
         """
         if not is_ruined:
             self._put_word(_AT_FINITE_STEP, step)
+        # This is the first ruined sample of a series. Later ones change nothing.
         elif not self.nan_since:
             # An earlier sample of this very step may have been valid. It no longer counts.
             previous_step = max(0, step - 1)
@@ -254,6 +255,7 @@ class StatusPage:
 
         ``phases_s``: the seconds in announced phases, such as "eval", since the previous step.
         """
+        # The page keeps the times of the last RING_STEPS steps in a ring, indexed by step.
         previous_step = self._get_word(_AT_STEP)
         _STEP.pack_into(
             self._memory, _AT_RING + (step % RING_STEPS) * _STEP.size, step, at, phases_s
@@ -266,6 +268,7 @@ class StatusPage:
                 self._put_time(_AT_LONGEST_PAUSE, pause)
         if not self._get_time(_AT_FIRST_STEP_AT):
             self._put_time(_AT_FIRST_STEP_AT, at)
+        # Write the step last, so that a reader who sees it also finds its entry in the ring.
         self._put_word(_AT_STEP, step)
 
     def failed(self) -> None:
@@ -419,7 +422,8 @@ class StatusPage:
         entry_step, step_count, seconds, data_wait, communication, *other_parts = (
             _TIMES.unpack_from(self._memory, _AT_TIMES + (step % RING_STEPS) * _TIMES.size)
         )
-        # The count leaves out the first step, so it must be below the step's number.
+        # The ring's entry may belong to another step. And the count leaves out the first step, so
+        # it must be below the step's number.
         if entry_step != step or step_count >= step:
             return None
         data_wait = None if math.isnan(data_wait) else data_wait
@@ -440,6 +444,7 @@ class StatusPage:
         if is_being_written or not 0 < length <= _METRICS_CAPACITY:
             return {}, {}, None
         text = bytes(self._memory[_AT_METRICS_TEXT : _AT_METRICS_TEXT + length])
+        # The rank has begun another write while we copied, so the text may be a mix of both.
         if self._get_word(_AT_METRICS_SEQUENCE) != sequence:
             return {}, {}, None
         try:

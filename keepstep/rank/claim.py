@@ -3,6 +3,9 @@
 ``mp.spawn``, Lightning with several devices, and a torchrun with another size than the job's start
 their own processes. Each one inherits the rank number that KeepStep set, so they train without
 snapshots. A single process is fine: the job's command may be a shell script.
+
+A process "claims" the rank by locking a byte of a file in shared memory (``environment.shm``, which
+is None outside a job). A "trainer" is the training loop of Keras, Lightning or Transformers.
 """
 
 from __future__ import annotations
@@ -63,11 +66,15 @@ def claim_rank(environment: RankConfig) -> ProtectionReport | None:
     if environment.shm is None:
         return None
     _has_started = True
+    # A mismatch shows that another launcher, such as ``mp.spawn``, has started this process.
     mismatch = find_rank_mismatch(environment.place, os.environ, _torch_rank_and_size())
     # The processes of another launcher get no snapshots, so they may all share the lock.
     if _try_lock(environment, _RANK_LOCK, is_shared=mismatch is not None):
         _claim_holder_pid = os.getpid()
         return mismatch
+    # Another process has the rank. If that one also holds the trainer lock, its script has not
+    # asked for snapshots, and this process just trains without them. Otherwise two scripts want the
+    # same saved state, which is an error.
     is_held_by_trainer = not _try_lock(environment, _TRAINER_LOCK, is_shared=True)
     if not is_held_by_trainer:
         refuse_launcher(environment, _SECOND_PROCESS.format(environment.place.rank))
@@ -81,6 +88,7 @@ def claim_unasked(environment: RankConfig) -> bool:
     """
     global _claim_holder_pid
     if _try_lock(environment, _RANK_LOCK):
+        # This second lock tells ``claim_rank`` in other processes that a trainer has the rank.
         _try_lock(environment, _TRAINER_LOCK)
         _claim_holder_pid = os.getpid()
     return holds_claim()
@@ -120,6 +128,8 @@ def find_other_launcher(environment: RankConfig) -> ProtectionReport | None:
             "This training runs in a worker of multiprocessing",
             "Train in the main process",
         )
+    # The rank's status page names the thread that trains, if one does. If this process descends
+    # from that thread's process, the other training has started it.
     path = NodeFiles(environment.shm).status_page(environment.place.rank)
     with contextlib.suppress(OSError), contextlib.closing(StatusPage.open(path)) as page:
         training_thread = page.read().thread
@@ -142,6 +152,7 @@ def refuse_launcher(environment: RankConfig, message: str) -> NoReturn:
     files = NodeFiles(environment.shm)
     with contextlib.suppress(OSError, ValueError):
         status_page = StatusPage.open(files.status_page(environment.place.rank))
+        # Keep the rank's first error.
         if status_page.read().failed_at is None:
             report = ErrorReport(
                 NestedLauncher.__name__, message, message, os.path.basename(sys.argv[0])
@@ -210,6 +221,7 @@ def _try_lock(environment: RankConfig, number: int, is_shared: bool = False) -> 
 
     assert environment.shm is not None
     file = _open_once(NodeFiles(environment.shm).claim(environment.place.rank))
+    # Each lock ``number`` has its own byte for each generation (start of all ranks).
     offset = (number << _GENERATION_BITS) + environment.place.generation
     mode = fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX
     try:

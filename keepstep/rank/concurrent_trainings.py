@@ -1,7 +1,12 @@
 """Decides which of a rank's concurrent trainings gets snapshots.
 
-A rank has one saved state, so the others step down: its rivals. At first, the fastest process wins.
-After a restart, the one that has saved the state wins, however late it comes.
+A rank has one saved state, so only the process that has claimed the rank gets snapshots. The other
+trainings go without them, and are called "rivals" or "secondary". At first, the fastest process
+wins. After a restart, the one that has saved the state wins, however late it comes.
+
+A "stage" is one training in the saved state, and its "key" has hashes of the command and the place
+that began it. "Twins" are concurrent processes with the same command. A "mark" is an empty file
+that tells later restarts that a command was a rival or a twin.
 """
 
 from __future__ import annotations
@@ -44,6 +49,7 @@ def claim_for_trainer(environment: RankConfig) -> bool:
     has_pending_stages = bool(_read_pending_stages(environment))
     # The saved stages may belong to a concurrent training that has not asked for them yet.
     is_reserved = has_pending_stages and (has_secondary_trainings() or _runs_beside_same_program())
+    # A command that has been a rival stays one, because it may have its own checkpoints.
     if is_reserved or is_secondary_training() or not claim_unasked(environment):
         mark_secondary_training()
         return False
@@ -51,7 +57,11 @@ def claim_for_trainer(environment: RankConfig) -> bool:
 
 
 def _wait_for_rank_if_state_saved(environment: RankConfig, key: StageKey) -> bool:
-    """Claim the rank as soon as it is free. Return False if this process has no saved state."""
+    """If a saved stage belongs to this process, wait until the rank is free, and claim it.
+
+    Return whether we have claimed it. Return False as soon as no such stage is waiting to be
+    restored.
+    """
     is_announced = False
     while any(_is_own_saved_stage(key, saved) for saved in _read_pending_stages(environment)):
         if claim_unasked(environment):
@@ -98,6 +108,7 @@ def _runs_beside_same_program() -> bool:
     """
     own_pid = os.getpid()
     descendants = list_descendants(own_pid)
+    # The rank's first process leads the session, so all its processes are below that one.
     unrelated_pids = (
         pid
         for pid in list_descendants(os.getsid(0))

@@ -2,6 +2,17 @@
 
 Scripts never see it. The callbacks for Keras, Lightning and Transformers reach it as
 ``run._session``.
+
+- A "trainer" is the training loop of one of these libraries. A "plain loop" is the script's own.
+- A run is "unasked" if a trainer's callback has started it, and the script makes no KeepStep calls.
+- The "parts" are the objects that were passed to ``run.restore``. ``stage.restored`` says that this
+  call has happened, even if there was nothing to load.
+- ``job_steps`` counts the steps of all stages.
+- A restart runs the script from the top. A stage is "replayed" if it had finished before the
+  restart, so that the script only passes through it.
+- The "status page" is the file in shared memory where the agent reads this rank's step and phase.
+  There is none outside a job.
+- The "step counter" hooks PyTorch's optimizers, to count the steps of a script that reports none.
 """
 
 from __future__ import annotations
@@ -104,8 +115,12 @@ class RankSession:
         stage.begin(parts)
         with self.reporter.phase(RankPhase.RESTORE):
             saved = stage.load(parts, elastic, environment.place.rank)
+            # Outside a job, there is no shared memory, and so no snapshot to prepare.
             if environment.shm:
                 self.snapshots.open_writer(is_resumed=saved is not None)
+                # If the script has not asked for snapshots, it may train on when none fits into
+                # memory. That does not hold for a resume, a study's trial, or a job with several
+                # stages.
                 needs_snapshots = (
                     environment.restore or environment.trial or self.stages.has_other_stages
                 )
@@ -114,15 +129,19 @@ class RankSession:
                 self.snapshots.verifier.begin(saved.own if saved else None)
                 if saved:
                     self.snapshots.resume(saved.own)
+        # The script allows another number of ranks, but one of its parts may rule that out.
         if self.reporter.status_page and stage.elastic:
             refusal = self._find_resize_refusal()
             if refusal:
                 self.warn(EventReason.RESIZE_REFUSED, "", refusal)
                 stage.elastic = False
+        # This report lets the agent free the restored state. After a replayed stage, a later stage
+        # still needs that state.
         if not self.stages.is_replayed:
             self.reporter.restored(stage.elastic)
-        # Note if a training without snapshots came before. Withdraw the protection level that it
-        # has published, unless it is a concurrent one.
+        # A training without snapshots has published its lower protection level. Withdraw that
+        # level, unless the training runs concurrently ("secondary"). In both cases, mark this
+        # stage's snapshots, so that a restart knows that they do not belong to that training.
         if environment.shm and (has_secondary_trainings() or withdraw_protection(environment)):
             stage.attach(FOLLOWS_STEP_DOWN, lambda: True)
         stage.last_step_ended_at = time.perf_counter()
@@ -146,10 +165,13 @@ class RankSession:
         stage = self.stage
         self.reattach_script()
         if self.stages.has_other_stages:
-            # The restored state of the other stages is about to be freed, so save it again now.
+            # The restored state is freed after the first step. It holds the other stages too, so
+            # make a snapshot due now, which saves them again.
             self.snapshots.overdue = True
         stage.first_step()
         self.reporter.first_step(self.framework)
+        # Three cases: the script has called ``run.restore`` for this stage, it has left out that
+        # call after an earlier stage, or it never makes that call.
         if stage.restored:
             self.reporter.restored(stage.elastic)
         elif self._has_ended_stage:
@@ -157,15 +179,17 @@ class RankSession:
                 "run.step: keepstep.start() has ended the stage, so call run.restore next. "
                 "Within a stage, keep using `run`"
             )
-        else:  # training starts from scratch
+        else:
+            # Training starts from scratch and saves nothing. This raises if the job demands more.
             require_protection(NEVER_RESTORES)
             stage.steps_of_other_stages = stage.job_steps
         stage.check_loops(self.environment.place.generation)
 
     def release_staged(self) -> None:
-        """Free the restored checkpoint in shared memory, after the first step.
+        """Free the checkpoint that was copied into shared memory ("staged") for the restore.
 
-        For a trainer, first check that this step can be saved. If not, raise and keep the
+        Call it after the first step. A trainer goes on without snapshots if its state cannot be
+        saved, so for a trainer, first check that this step can be saved. If not, raise and keep the
         checkpoint, because the next stage needs it.
         """
         shm = self.environment.shm
@@ -174,11 +198,11 @@ class RankSession:
             return
         if self.snapshots.steps_down_on_error and not self.stage.delays_snapshot:
             self.snapshots.check_saveable()
-            self.snapshots.overdue = True
+            self.snapshots.overdue = True  # a snapshot of this step replaces the checkpoint
         release_checkpoints(shm)
 
     def end_stage(self) -> None:
-        """End the current stage, if there is one.
+        """End the current stage, if there is one: save its last step, and prepare an empty stage.
 
         ``keepstep.start`` and ``run.restore`` call it.
         """
@@ -188,13 +212,19 @@ class RankSession:
             self._expects_plain_loop = False
             sys.modules[STEP_COUNTER_MODULE].stop_counting()
         if not self.stage.restored:
+            # No stage is open. After a trainer has returned, the status page may still show the
+            # phase "eval", but now the next training starts.
             if self._has_left_trainer:
                 self.reporter.set_phase(RankPhase.START)
             return
         self.snapshots.wait_for_copy()
+        # If the script has changed the weights after its last step, they are no longer the state of
+        # that step, so take no snapshot.
         if not self.stage.weights.changed_since_step():
             self.save_last_step(is_regular=False)
-            self.snapshots.digest_last_step()  # the checkpoints of later stages hold it
+            # The checkpoints of later stages hold this state, so let the coordinator check that
+            # it is equal on all ranks.
+            self.snapshots.digest_last_step()
         self._record_stage_end()
         self._new_stage(self.stage.job_steps)
         self._has_ended_stage = True
@@ -206,9 +236,12 @@ class RankSession:
         That lasts until it restores or reports a step.
         """
         self.end_stage()
+        # The job is being stopped, so begin no further training.
         if self.stop.requested:
             raise SystemExit(0)
+        # Forget the hyperparameters that a trainer has announced for the next stage.
         self.stages.upcoming = HyperparameterHashes()
+        # No loop will ask ``run.should_stop``, so SIGTERM must end the process as usual.
         self.stop.is_watched = False
         step_counter = sys.modules.get(STEP_COUNTER_MODULE)
         if step_counter:
@@ -216,6 +249,7 @@ class RankSession:
 
     def release_parts(self) -> None:
         """End a finished trainer's stage, so that the script can free its model and optimizer."""
+        # Keep the newest snapshot for a checkpoint, because this training takes no more steps.
         if self.stage.stepped and self.snapshots.writer is not None:
             self.snapshots.wait_for_copy()
             self.snapshots.pin_newest()
@@ -234,8 +268,9 @@ class RankSession:
             self.reporter.status_page.leave_trainer()
             if self.stop.requested and self.stop.is_watched:
                 raise SystemExit(0)
-        # In these cases, the trainer has run the stage. Otherwise, it is only a part of the
-        # script's own stage, which goes on.
+        # If the trainer has run the whole stage, a plain loop may follow. That is so in an unasked
+        # run, and if our callback has added its part "data_position". Otherwise, the trainer is
+        # only a piece of the script's own stage, which goes on.
         if self.is_unasked or "data_position" in self.stage.parts:
             self.expect_plain_loop()
 
@@ -269,6 +304,8 @@ class RankSession:
         if not self.is_unasked and id(optimizer) not in updated_optimizer_ids:
             updated_optimizer_ids.add(id(optimizer))
             return
+        # It is a plain loop. Leave the counting to the step counter, and tell the agent that this
+        # rank now trains without snapshots and reports no steps itself.
         self._expects_plain_loop = False
         self.release_script()
         publish_protection(self.environment, LATER_LOOP)
@@ -276,6 +313,7 @@ class RankSession:
 
     def reattach_script(self) -> None:
         """Report steps and handle SIGTERM again, after ``release_script`` or ``leave_trainer``."""
+        # Neither of these two calls is in effect, so there is nothing to undo.
         if self.stop.is_watched and not self._has_left_trainer:
             return
         self._has_left_trainer = False
@@ -289,13 +327,15 @@ class RankSession:
     def may_abandon_stage(self, error: Exception) -> bool:
         """Return whether training may go on without snapshots after ``error``.
 
-        It may not if it has failed to load its saved state.
+        It may not if it has failed to load its saved state, because it would then start over.
         """
         if isinstance(error, StateUnavailable):
             return False
+        # A script that has asked for snapshots must fail if none fits into memory.
         if isinstance(error, NoRoomForSnapshots) and not self.is_unasked:
             return False
-        # A study must show the error.
+        # A study's trial that has restored or saved a state must fail, so that the study shows the
+        # error.
         if self.environment.trial and (self.environment.restore or self.snapshots.newest_step):
             return False
         has_saved_state = bool(self.stages.restored_steps)
@@ -312,11 +352,14 @@ class RankSession:
         step = max(stage.job_steps, stages.job_steps)
         snapshot_step = self.snapshots.newest_step
         if self.snapshots.writer is not None:
-            # If another rank has abandoned the stage first, its steps count for all.
+            # All ranks must end the stage alike. If another rank has abandoned it first, take over
+            # that rank's steps. Then post the steps for the ranks that come later.
             abandonment = self.agreement.abandonment(stages.begun_count)
             if abandonment:
                 step, snapshot_step = abandonment
             self.agreement.post_abandonment(stages.begun_count, step, snapshot_step)
+        # ``snapshot_step`` counts the steps of all stages. Without a snapshot in this process, the
+        # stage keeps the steps that it had saved before the restart.
         if snapshot_step:
             saved_steps = snapshot_step - (stage.steps_of_other_stages or 0)
         else:
@@ -327,17 +370,20 @@ class RankSession:
 
     def _record_stage_end(self) -> None:
         """Close the stage's snapshots, and record for later stages at which snapshot it ends."""
+        # Tell the agent that exit code 0 will not mean that training has finished.
         if self.stop.requested and self.reporter.status_page:
             self.reporter.status_page.mark_terminated()
         agreed_step = self._close_writer()
+        # With a trainer, another rank may have given up its snapshots after the last snapshot of
+        # this rank. Then the stage ends here in the same way as on that rank.
         if self.snapshots.steps_down_on_error:
             abandonment = self.agreement.abandonment(self.stages.begun_count)
-            if abandonment:  # by another rank, after the last snapshot of this one
+            if abandonment:
                 self.stages.abandon(*abandonment, agreed_step)
                 return
         regular_step = self.snapshots.regular_step
-        # If the script has changed the weights after its last step, only a snapshot from
-        # ``run.step`` counts.
+        # If the script has changed the weights after its last step, only a "regular" snapshot
+        # counts: one that ``run.step`` took, before other code could run.
         last_step = (
             regular_step if self.stage.weights.changed_since_step() else self.snapshots.newest_step
         )
@@ -346,7 +392,11 @@ class RankSession:
         )
 
     def _close_writer(self) -> int | None:
-        """Close the snapshot writer, if there is one, and return its ``agreed_step``."""
+        """Close the snapshot writer, if there is one, and return its ``agreed_step``.
+
+        That is the newest step that all ranks are known to have. It is None unless the agents
+        protect the snapshots in rounds, as they do for large states.
+        """
         self.snapshots.background.close()
         writer = self.snapshots.writer
         self.snapshots.writer = None
@@ -365,6 +415,8 @@ class RankSession:
         """
         stage = self.stage
         writer = self.snapshots.writer
+        # A job that is being stopped needs no pause. And a snapshot is delayed where a restart
+        # would not be exact, such as at the end of an epoch.
         if self.stop.requested or stage.delays_snapshot:
             return
         if writer is not None:
@@ -375,10 +427,13 @@ class RankSession:
             # of ranks. So train on until it closes, but not forever.
             if has_open_window and stage.job_steps < requested_step + LONGEST_WINDOW:
                 return
+            # Pin a snapshot of this step, which keeps it from being overwritten.
             if writer.newest < stage.job_steps:
                 self.snapshots.take(pin=True)
             else:
                 self.snapshots.pin_newest()
+        # A paused rank is killed, which skips the exit handlers of trackers such as W&B. So let
+        # them send their values now.
         if FLUSHERS:
             with self.reporter.phase(RankPhase.SAVE):
                 flush_trackers()
@@ -393,6 +448,9 @@ class RankSession:
         stage = self.stage
         writer = self.snapshots.writer
         self.snapshots.wait_for_copy()
+        # A restart from this step would not be exact: at the end of an epoch, it would skip the
+        # script's work between epochs. So save it only once that code has run, and never for a
+        # stop.
         if stage.delays_snapshot and (is_regular or self.stop.requested):
             return
         is_unsaved = writer is not None and writer.newest < stage.job_steps
@@ -425,7 +483,7 @@ class RankSession:
     # -- the end of the script
 
     def finish(self) -> None:
-        """Save the last step for the final checkpoint.
+        """Save the last step for the final checkpoint, unless the script has failed.
 
         Runs at exit, and does nothing the second time.
         """
@@ -436,6 +494,8 @@ class RankSession:
                 # NaN in the last steps decides where a restart resumes.
                 self.reporter.metrics.salvage()
             self.snapshots.background.close()
+            # ``is_automatic``: neither the script nor the job has asked for snapshots. So our
+            # snapshots must not keep the job's shell script from starting another training.
             is_only_rank = self.environment.place.world_size == 1
             if self.stages.is_automatic and self.stage.restored and is_only_rank:
                 self._leave_failed_trial()
@@ -445,6 +505,7 @@ class RankSession:
         snapshots = self.snapshots
         self.save_last_step(is_regular=False)
         if snapshots.writer is not None:
+            # A pinned snapshot stays until the agent has stored it as a checkpoint.
             snapshots.pin_newest()
             is_last_step_saved = (
                 snapshots.writer.newest >= self.stage.job_steps or self.stages.is_replayed
@@ -458,15 +519,18 @@ class RankSession:
     def _leave_failed_trial(self) -> None:
         """Abandon the failed stage, so that the job's shell script can start another training.
 
-        It could do that without KeepStep too.
+        The shell script could do that without KeepStep too. If the stage stayed open, the next
+        process of this rank would refuse to start.
         """
         if self.snapshots.writer is None:
             return
         newest_step = self.snapshots.writer.newest
         self.stages.note_failure()
+        # ``stages.job_steps`` is the step at which this stage began, or was resumed.
         is_from_this_stage = newest_step > self.stages.job_steps
         snapshot_step = newest_step if is_from_this_stage else 0
         self.stages.abandon(self.stage.job_steps, snapshot_step, self._close_writer())
+        # Tell the agent that no training runs now, so that silence is not a hang.
         if self.reporter.status_page:
             self.reporter.status_page.leave_trainer()
 
@@ -496,10 +560,13 @@ class RankSession:
 
         The signal may interrupt anything, so this takes no new snapshot.
         """
+        # ``release_script`` has handed the training back to the script.
         if not self.stop.is_watched:
             return True
         if not (self.is_unasked and self._has_left_trainer):
             return False
+        # The trainer has returned, and the script itself never asks ``run.should_stop``. The signal
+        # skips the exit handlers, so record the end of the stage here.
         self.snapshots.wait_for_copy()
         self._record_stage_end()  # a parent may go on with another training
         self.reporter.set_phase(RankPhase.DONE)

@@ -1,4 +1,10 @@
-"""Steps a training down to less protection than snapshots, and tells the agent and the user."""
+"""Steps a training down to less protection than snapshots, and tells the agent and the user.
+
+The protection level says from where a job goes on after a failure: from snapshots, from the
+script's own checkpoints, or from the start. A "trainer" is the training loop of Keras, Lightning or
+Transformers. The "status page" is the file in shared memory where the agent reads the rank's steps.
+A rank has only one, even if several of its processes train.
+"""
 
 from __future__ import annotations
 
@@ -42,10 +48,12 @@ def step_down(report: ProtectionReport, has_abandoned: bool = False) -> None:
     """
     environment = read_environment()
     session = _find_session()
+    # If another process may take this rank's snapshots, leave the status page to that process.
     if session is None and _detect_and_mark_concurrent(environment):
         step_aside(report)
         return
     if session is not None:
+        # End the current stage, and let the script train as if it had never called KeepStep.
         session.release_script()
     with contextlib.suppress(OSError):  # the job's files are gone
         _stop_reporting(environment, report, has_abandoned)
@@ -61,7 +69,8 @@ def _print_unless_repeated(text: str) -> None:
 def step_aside(report: ProtectionReport) -> None:
     """Like ``step_down``, for a training beside which another one may take snapshots.
 
-    Raises ProtectionTooLow.
+    The status page stays with that other training, so this one reports through notes, which become
+    events of the job. Raises ProtectionTooLow.
     """
     from keepstep.rank.concurrent_trainings import mark_secondary_training
 
@@ -69,12 +78,16 @@ def step_aside(report: ProtectionReport) -> None:
     if environment.shm is None:
         return
     if report.level.is_below(environment.min_protection):
-        mark_secondary_training()  # so that the other one does not withdraw the refusal
+        # The report below ends the job. Without this mark, the other training would withdraw that
+        # report when its snapshots begin.
+        mark_secondary_training()
     publish_protection(environment, report)
+    # This keeps ``require_protection`` from checking this thread's training again.
     unprotected_thread_ids.add(threading.get_native_id())
     text = f"A training has no snapshots, and its protection is {report.level}. {report.text}"
     leave_note(environment.shm, environment.place.rank, EventReason.SNAPSHOTS_DEGRADED, text, text)
-    # The coordinator sees only the other training.
+    # After a restart, this training may have started over. The coordinator cannot notice that,
+    # because it sees only the other training's steps.
     if report.level is ProtectionLevel.NONE and environment.restore:
         text = f"A training got no saved state, so it may have started over. {report.text}"
         key = str(environment.place.generation)
@@ -92,7 +105,9 @@ def _detect_and_mark_concurrent(environment: RankConfig) -> bool:
 
     if environment.shm is None:
         return False
-    if is_worker():  # it has the command of its parent, so it gets no mark
+    # Marks are kept by command. A worker of multiprocessing has the command of its parent, so a
+    # mark would take the snapshots from the parent too.
+    if is_worker():
         return True
     with contextlib.suppress(OSError):
         status = _read_status(environment)
@@ -115,6 +130,7 @@ def leave_trainer() -> None:
     unprotected_thread_ids.discard(threading.get_native_id())
     session = _find_session()
     if session:
+        # The trainer's callback has started the run, so the stage ends with the trainer.
         if session.is_unasked:
             session.release_parts()
         session.leave_trainer()
@@ -139,9 +155,12 @@ def _end_step_down(environment: RankConfig) -> None:
     A plain loop that follows must then not inherit its protection level.
     """
     with open_status_page(environment) as status_page:
+        # If a training reports its steps, it has not stepped down.
         if status_page.read().reports_steps:
             return
         status_page.leave_trainer()
+    # The step counter hooks PyTorch's optimizers. At the next update, it checks again whether the
+    # job may train without snapshots.
     step_counter = sys.modules.get(STEP_COUNTER_MODULE)
     if step_counter:
         step_counter.check_next_update()
@@ -156,6 +175,8 @@ def _stop_reporting(environment: RankConfig, report: ProtectionReport, has_aband
         return
     with open_status_page(environment) as status_page:
         status = status_page.read()
+        # If the agent has offered a state to restore and no training has loaded it, this training
+        # must not silently start over.
         has_used_state = status.restored_at or has_abandoned
         if environment.restore and not has_used_state and _has_saved_state_for_next_training():
             raise StateError(

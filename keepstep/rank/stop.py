@@ -49,7 +49,8 @@ class StopHandler:
             return
 
         def on_sigterm(number: int, frame: FrameType | None) -> None:
-            # A library's handler may call this one.
+            # If the script or a library has a handler too, that one decides whether the process
+            # ends. It may be older than ours, or it may have replaced ours and now call it.
             is_only_handler = not callable(previous) and signal.getsignal(number) is on_sigterm
             if is_only_handler and prepare_termination():
                 signal.signal(number, signal.SIG_DFL)

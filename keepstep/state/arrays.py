@@ -92,7 +92,9 @@ def local_shard(array: Any) -> Any:
     """
     if isinstance_by_name(array, "torch.distributed.tensor.DTensor"):
         return local_shard(array._local_tensor)
-    if is_variable(array):  # reading all replicas may start a collective
+    # Take the first replica of a distributed variable, because reading the variable itself may
+    # start a collective.
+    if is_variable(array):
         # Keras and tf_keras wrap TensorFlow's variable under these names.
         variable = vars(array).get("_value", vars(array).get("_variable", array))
         replicas = getattr(variable, "__dict__", {}).get("_values")
@@ -102,7 +104,7 @@ def local_shard(array: Any) -> Any:
     inner = inner_tensors(array)
     if inner:
         return local_shard(max(inner.values(), key=lambda tensor: tensor.numel()))
-    return getattr(array, "ds_tensor", array)
+    return getattr(array, "ds_tensor", array)  # DeepSpeed keeps the partition there
 
 
 def local_size(array: Any) -> int:
@@ -144,6 +146,7 @@ def sample_values(array: Any) -> Any:
         # fully_shard frees the memory of gathered parameters.
         if not array.untyped_storage().size() or array.is_complex():
             return None
+        # Index by coordinates, because flattening would copy a tensor that is not contiguous.
         coordinates = np.unravel_index(flat_indices, tuple(array.shape) or (1,))
         index = tuple(axis.tolist() for axis in coordinates)
         picked = sys.modules["torch"].atleast_1d(array.detach())[index]

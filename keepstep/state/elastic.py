@@ -3,6 +3,9 @@
 State that is equal on all ranks is used as it is. Shards are joined, and scattered values are
 collected. New ranks get new random seeds. Anything else raises an error with its path, so that
 nothing is lost silently.
+
+A rank's *own* state is what only that rank has. *Scattered* values are those that only some ranks
+hold, in a node ``{SCATTERED: {key: value}}``.
 """
 
 from __future__ import annotations
@@ -27,8 +30,10 @@ def adapt_local_state(
     the parts that are random generators. Raises StateError naming what cannot be adapted.
     """
     _check_resizable(owns.values(), saved_by)
+    # This rank continues that old one, and takes from it whatever is not merged.
     base = owns[rank % saved_by]
-    # A new rank copies the generators of an old one, so it would draw the same numbers.
+    # An added rank copies the generators of an old one, so it would draw the same numbers without a
+    # new seed.
     is_new_rank = rank >= saved_by
     reseed = []
     copied_fields = [name for name, rule in ON_RESIZE.items() if rule == "copy"]
@@ -37,9 +42,11 @@ def adapt_local_state(
     part_names = dict.fromkeys(name for own in owns.values() for name in own.parts)
     for name in part_names:
         states = [own.parts.get(name) for own in owns.values()]
-        # The next forward pass copies rank 0's buffers to all ranks.
+        # ``lead`` names the parts whose buffers the next forward pass copies from rank 0 to all
+        # ranks. So only rank 0's state matters.
         if 0 in owns and name in owns[0].lead and name in owns[0].parts:
             adapted.parts[name] = _merge_nodes(name, [owns[0].parts[name]])
+        # A generator that differs between the ranks cannot be merged.
         elif name in generators and not all(trees_equal(states[0], state) for state in states[1:]):
             adapted.parts[name] = copy_tree(base.parts[name])
             if is_new_rank:
@@ -66,6 +73,7 @@ def _check_resizable(states: Collection[RankLocalState], saved_by: int) -> None:
             f"whose gradients belong to {saved_by} ranks. "
             "Use a checkpoint from the end of a window, or the same number of ranks"
         )
+    # ``tree`` has only the fields that are set. One from a later version is refused too.
     refused = [
         key for state in states for key in state.tree() if ON_RESIZE.get(key, "refuse") == "refuse"
     ]

@@ -48,7 +48,11 @@ def format_value(value: Any) -> str:
 
 
 def to_plain_value(value: Any) -> Any:
-    """Return a tree of Python values that stands for ``value`` in a comparison."""
+    """Return a tree of Python values that stands for ``value`` in a comparison.
+
+    An array becomes a checksum of a sample, unless it has one element. Any other object, and bytes,
+    count only by the name of their type.
+    """
     if type(value) in SCALARS and type(value) is not bytes:  # pickles of equal values may differ
         return value
     if isinstance(value, dict):
@@ -232,7 +236,9 @@ class PartHyperparameters:
         """Yield each argument that the script has changed, and apply it if this is a retry.
 
         ``old`` is the script's value at the snapshot, ``new`` its present one, and ``saved`` the
-        restored one.
+        restored one. If ``saved`` equals ``old``, training has not touched the argument. A retry,
+        which is another job, then gets the new value, but a restart of the same job keeps the saved
+        one. If training has changed it, the saved value always stays.
         """
         for name, arguments in self._arguments.items():
             owner = self._objects[name]
@@ -248,7 +254,8 @@ class PartHyperparameters:
                 if saved == old and self.is_other_job:
                     setattr(owner, key, new)
                 elif saved == old:
-                    # The job is unchanged, so the value differs at every start, like a seed.
+                    # The user cannot have changed the same job, so the script must pick another
+                    # value at every start, as with a seed.
                     note = NEEDS_RETRY
                     # Keep recording the old value, so that a retry still sees the change.
                     arguments[key] = old

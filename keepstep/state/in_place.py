@@ -4,6 +4,9 @@ variable may refer to them.
 That would be wrong for an array that training has replaced while something else still uses its
 memory, as after ``best = mean = zeros``. So each snapshot lists those, and a restore leaves them
 alone.
+
+A *part* is an object that the script has passed to ``run.restore``. The *originals* are the arrays
+that it had then.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import weakref
 from collections import Counter, deque
 from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from keepstep.accelerators.torch_build import accelerator_type
 from keepstep.state.arrays import inner_tensors, isinstance_by_name, memory_span
@@ -22,9 +25,6 @@ from keepstep.state.rank_local import RankLocalState
 from keepstep.state.saved_arrays import ReadBatch, SavedArray, replace_arrays
 from keepstep.state.sequences import is_named_tuple
 from keepstep.state.tree import MAX_DEPTH, SCALARS, is_torch_tensor
-
-if TYPE_CHECKING:
-    pass
 
 TreePath = tuple[Any, ...]
 MAX_VALUES_PER_ATTRIBUTE = 10_000  # an attribute may hold a dataset
@@ -96,6 +96,7 @@ def fill_in_place(state: Any, given: Any, replaced: Collection[str]) -> Any:
                 and live.shape == array.shape
                 and format_path(path) not in skipped_paths
             ):
+                # The batch reads the bytes when the ``with`` block ends.
                 reads.add(array, filled.setdefault(array, live))
     return replace_arrays(state, filled)
 
@@ -188,8 +189,11 @@ class OriginalArrays:
             paths = []
             for original in originals:
                 array = original.array()
+                # The original is still in its place, so training has not replaced it.
                 if array is not None and leaf_at(contents, original.path) is array:
                     continue
+                # If nothing uses the replaced array's memory any more, a restore may safely fill
+                # it.
                 is_memory_freed = original.memory is not None and original.memory() is None
                 if not is_memory_freed:
                     paths.append(format_path(original.path))
@@ -222,13 +226,16 @@ class OriginalArrays:
 
         ``own`` is the restored state, or None if there is none. Return the parts.
         """
+        # Drop our strong references in any case, so that training can free these arrays.
         arrays_by_part = self._arrays_by_part
         self._arrays_by_part = {}
         parts = dict(parts)
         if own is None:
             return parts
         for name, arrays in arrays_by_part.items():
+            # This view has the part's own containers, so setting a leaf changes the part.
             contents = _view_as_tree(parts[name])
+            # The snapshot lists the originals that we must not overwrite.
             replaced = set(own.replaced[name])
             for path, original in arrays:
                 restored = leaf_at(contents, path)
@@ -258,6 +265,7 @@ def _choose_array(original: Any, value: Any, is_replaced: bool, knows_devices: b
         value = value.to(original.device)
     if not is_replaced and value.device == original.device and write_in_place(original, value):
         return original
+    # The value takes the original's place, so it must be trainable if the original was.
     needs_gradient = (
         original.requires_grad
         and original.is_leaf
@@ -282,7 +290,8 @@ def _view_as_tree(part: Any) -> Any:
         return part
     if isinstance_by_name(part, "torch.optim.Optimizer"):
         is_zero = isinstance_by_name(part, "torch.distributed.optim.ZeroRedundancyOptimizer")
-        local = part.optim if is_zero else part  # the optimizer that has this rank's state
+        # ZeRO keeps this rank's state in an inner optimizer, which has groups of its own.
+        local = part.optim if is_zero else part
         params = (param for group in local.param_groups for param in group["params"])
         state = {i: getattr(local, "state", {}).get(param) for i, param in enumerate(params)}
         groups = list(part.param_groups)

@@ -2,7 +2,7 @@
 
 A retry has its own folder, so it gets copies: it may then replace or delete them, and the files of
 the earlier job stay as they are. State from ``start_from`` may have any author, so it can name only
-files in the folders that the agent allows.
+files in the folders that the agent allows. We call such state *foreign*.
 """
 
 from __future__ import annotations
@@ -122,6 +122,8 @@ class FolderRelocation:
                 continue
             for path in _find_best_files(old):
                 try:
+                    # Only a model file may replace an existing one. Any other could be the job's
+                    # code.
                     copy_named_file(path, self.relocate_path(path), replace=path.endswith(SUFFIXES))
                 except OSError as error:  # the script may not need it
                     print(f"keepstep: Cannot copy {path} to this job's folder: {error}", flush=True)
@@ -144,7 +146,8 @@ def _find_best_files(top: str) -> Iterator[str]:
 def copy_named_file(source: str, target: str, replace: bool = True) -> bool:
     """Like ``copy_atomically``, for a source that restored state names.
 
-    It copies nothing from outside of SOURCES.
+    If that state is foreign, it copies nothing unless the source and all inside it lie in the
+    allowed folders. A link could otherwise lead to any file.
     """
     contained_paths = (
         os.path.join(folder, name)
@@ -161,11 +164,12 @@ def copy_named_file(source: str, target: str, replace: bool = True) -> bool:
 def copy_atomically(source: str, target: str, replace: bool = True) -> bool:
     """Copy a file or a folder, so that it appears whole or not at all.
 
-    Return whether ``target`` exists afterwards.
+    Return whether ``target`` exists afterwards. All ranks may call it at once: one copies, and the
+    others wait. Raises OSError if the copy cannot be written.
 
-    ``replace`` renames a target that came with the job's code, but only once: later, it may be a
-    better model of this job. All ranks may call it at once: one copies, and the others wait. Raises
-    OSError if the copy cannot be written.
+    With ``replace``, an existing target is renamed to make way, because it may have come with the
+    job's code. That happens only at the first copy. Later, the target may be a better model that
+    this job has written.
     """
     if os.path.exists(source) and os.path.realpath(source) != os.path.realpath(target):
         parent = Path(target).absolute().parent

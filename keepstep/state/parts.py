@@ -42,14 +42,17 @@ def get_part_state(part: Any) -> Any:
 
 
 def restore_part(part: Any, state: Any, convert: NodeConverter = identity) -> Any:
-    """Restore ``part`` in place and return it. For a plain tree, return the saved one instead."""
+    """Restore ``part`` in place and return it. For a plain tree, return the saved one instead.
+
+    A NumPy generator's state is checked first, because NumPy would trust a forged position in it.
+    """
     state = unpack_sequences(load_tree(state), convert)
     if hasattr(part, "load_state_dict"):
         part.load_state_dict(state)
-    elif hasattr(part, "bit_generator"):
+    elif hasattr(part, "bit_generator"):  # numpy.random.Generator
         _check_numpy_position(state)
         part.bit_generator.state = state
-    elif hasattr(part, "get_state") and hasattr(part, "set_state"):
+    elif hasattr(part, "get_state") and hasattr(part, "set_state"):  # torch.Generator, RandomState
         if isinstance_by_name(part, "numpy.random.RandomState"):
             _check_numpy_position(state)
         part.set_state(state)

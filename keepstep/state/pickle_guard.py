@@ -2,6 +2,9 @@
 
 KeepStep pickles nothing. But a part's own ``load_state_dict`` may unpickle bytes of its state, as
 the loader of torchtitan does.
+
+A checkpoint is *imported* if it comes from a path or from another project, so that anyone may have
+written it.
 """
 
 from __future__ import annotations
@@ -52,6 +55,8 @@ def restrict_pickle(restricted: bool) -> Iterator[None]:
     """
     if restricted:
         _install_hook()
+        # These libraries can get around the limit, or load their state only later. Patch those that
+        # the script has imported.
         guards = {
             "torch.jit": _guard_torchscript,
             _STATEFUL_LOADER: _guard_stateful_loaders,
@@ -106,7 +111,9 @@ def _guard_torchscript() -> None:
 def _guard_stateful_loaders() -> None:
     """Restrict pickle while a StatefulDataLoader starts with imported state.
 
-    It passes the state to its dataset and sampler only then, and maybe in a worker.
+    Its ``load_state_dict`` only stores the state. The dataset and the sampler get it when the next
+    iterator starts, after the restore has ended, and maybe in a worker. So we mark the loader when
+    it loads, and set a flag while it starts. ``try_to_deserialize`` then restricts pickle.
     """
     _guard_deserializing(sys.modules[_STATEFUL_LOADER])
     _guard_deserializing(sys.modules[_STATEFUL_WORKER])
@@ -117,6 +124,7 @@ def _guard_stateful_loaders() -> None:
     def start_guarded(start: Any, loader: Any) -> Any:
         if not _is_imported(loader, loader.next_iter_state):
             return start(loader)
+        # A spawned worker inherits neither the flag nor our patches, so it must set them up itself.
         initialize = partial(_initialize_worker, loader.worker_init_fn)
         with (
             _set_flag(_starts_imported, True),

@@ -1,7 +1,9 @@
 """How a snapshot holds the stages of its job. PURE.
 
-The current stage fills both trees as if it were the only one. The others are listed under the key
-STAGES, in each tree.
+A *stage* is one of several trainings in a job. A snapshot has two trees: the *shared* one is equal
+on all ranks, and the *own* one belongs to this rank. The current stage fills both as if it were the
+only one. Under the key STAGES, the own tree has a row for each stage, and the shared tree has each
+stage's shared state. Both have None for the state of the current stage.
 """
 
 from __future__ import annotations
@@ -69,7 +71,9 @@ def pack_stages(
     for index, stage in enumerate(stages):
         stage_shared, stage_own = (None, None) if index == current else stage.split()
         shared_trees.append(stage_shared)
-        *key_fields, _ = vars(stage.key).values()  # for the last one, see HYPERPARAMETERS
+        # Leave out the key's last field, the hyperparameters, because release 0.2 cannot read
+        # longer keys. They are saved as attached state instead.
+        *key_fields, _ = vars(stage.key).values()
         rows.append((key_fields, stage.steps, stage.generators, stage.finished, stage_own))
     if len(stages) > 1:
         shared = shared | {STAGES: shared_trees}
@@ -97,6 +101,7 @@ def unpack_stages(
         else:  # the current stage
             replicated, rank_local = _join_trees(shared, own)
         stages.append(SavedStage(key, steps, generators, replicated, rank_local, finished))
+    # The current stage is the one without a listed tree.
     return list(map(_complete_key, stages)), shared_trees.index(None)
 
 

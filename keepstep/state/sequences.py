@@ -2,6 +2,10 @@
 
 A replay buffer has far too many small arrays to save each on its own. So entries of the same form
 become columns, one array each.
+
+An entry's *form* is what it must share with others in a column: its type, and its shape, keys or
+length. A list with several forms becomes one *group* for each. A *node* is a dict with a tag such
+as COLUMNS or STACKED, and stands for the list.
 """
 
 from __future__ import annotations
@@ -74,7 +78,11 @@ def pack_sequences(tree: Any, convert: NodeConverter = identity, depth: int = 0)
 
 
 def _to_columns(entries: list[Any], depth: int = 0) -> Any:
-    """Return a node for the list, or the list itself if its entries have too little in common."""
+    """Return a node for the list, or the list itself if its entries have too little in common.
+
+    Numbers and small arrays become one array. Containers become one column for each field, so a
+    list of (state, reward) pairs becomes a pair of columns.
+    """
     import numpy as np
 
     if depth > MAX_DEPTH:
@@ -86,7 +94,7 @@ def _to_columns(entries: list[Any], depth: int = 0) -> Any:
     if forms.count(forms[0]) < len(forms):  # they are not all alike
         return _to_groups(entries, forms, depth)
     if type(first) in _NUMBER_TYPES:
-        with suppress(OverflowError):
+        with suppress(OverflowError):  # an int may need more than 64 bits
             return {NUMBERS: np.array(entries, _NUMBER_TYPES[type(first)])}
     if _is_stackable(first) and is_torch_tensor(first):
         with sys.modules["torch"].no_grad():
@@ -98,7 +106,8 @@ def _to_columns(entries: list[Any], depth: int = 0) -> Any:
         columns = [_to_columns(list(map(itemgetter(key), entries)), depth + 1) for key in keys]
         return {
             COLUMNS: _rebuild(first, columns),
-            "padding": {NUMBERS: np.zeros(len(entries), bool)},  # see ``_unpack_node``
+            # One byte for each entry. It keeps a small forged file from unpacking into a huge list.
+            "padding": {NUMBERS: np.zeros(len(entries), bool)},
         }
     return entries
 
@@ -185,16 +194,19 @@ def _unpack_node(node: dict[Any, Any], convert: NodeConverter) -> Any:
         return tuple.__new__(
             _find_named_tuple(*_require_list(node[NAMED])), _require_list(node["values"])
         )
+    # One list for each field, which we zip back into entries.
     if COLUMNS in node:
         columns = map(_require_list, _values_of(node[COLUMNS]))
-        # With the padding, each container costs a saved byte. Otherwise a forged checkpoint could
-        # multiply them by nesting.
+        # The padding has one saved byte for each entry. Without it, a small forged checkpoint could
+        # nest columns, and so create any number of containers.
         padding = _require_list(node["padding"])
         rows = zip(padding, *columns, strict=True)
         return [_rebuild(node[COLUMNS], fields) for _, *fields in rows]
+    # One list for each form. "order" says from which of them each entry comes.
     if GROUPS in node:
         groups = [iter(_require_list(group)) for group in _require_list(node[GROUPS])]
         return [next(groups[number]) for number in _require_list(node["order"])]
+    # One array, with a row or a number for each entry.
     array = node.get(STACKED, node.get(NUMBERS))
     if array is None:
         return convert(node)

@@ -4,6 +4,8 @@ In a state tree, a shard is the node ``{SHARDED: global shape, "placements": nam
 [[offset, array], ...]}``. Each rank saves one piece, and joining the ranks' nodes gives one node.
 An offset is None if the piece is not a box of the whole array; such state can be restored only with
 the same layout. Values that only some ranks hold are in a node ``{SCATTERED: {key: value}}``.
+
+A *box* is a rectangular region of an array: an offset and a shape.
 """
 
 from __future__ import annotations
@@ -58,6 +60,7 @@ def plan_copies(wanted: ShardBox, pieces: Sequence[ShardBox]) -> list[ShardCopy]
     elements.
     """
     copies = []
+    # These are the boxes that no piece has covered yet. Each piece cuts its overlap out of them.
     missing = [wanted] if wanted.size else []
     for index, piece in enumerate(pieces):
         still_missing: list[ShardBox] = []
@@ -192,11 +195,13 @@ class ShardLocations:
     def find_overlapping(self, wanted: ShardBox) -> list[int]:
         """Return the indices of the rows that overlap ``wanted``.
 
-        If several ranks have the same box, it takes the rank nearest to ``near``.
+        If several ranks have the same box, it takes the rank nearest to ``near``. So the new ranks
+        do not all read from the same old one.
         """
         if wanted in self._overlaps_by_box:
             return self._overlaps_by_box[wanted]
         rows = self.rows
+        # Narrow the rows down, one axis after the other.
         indices = list(range(len(rows)))
         for axis, (start, length) in enumerate(zip(wanted.offset, wanted.shape, strict=True)):
             end = start + length

@@ -70,10 +70,11 @@ def find_stage(key: StageKey, saved: Sequence[StageKey], used: Collection[int]) 
 
     ``used`` has the indices of the stages that this start has passed.
     """
-    # An exact match counts anywhere, and a weaker one only after the stages that were used. The
-    # script has skipped the unused ones before those.
+    # An exact match counts at any index. A weaker one, as after an edit of the script, counts only
+    # after the last used stage, because the script has skipped the unused ones before it.
     weaker_match = _find_weaker_match(key, saved, first=max(used, default=-1) + 1)
     for index, other in enumerate(saved):
+        # ``details`` covers the whole command and the exact lines.
         if index not in used and _is_same(key, other) and key.details == other.details:
             return index
     return weaker_match

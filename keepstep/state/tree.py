@@ -296,7 +296,9 @@ def _encode(
         return _encode(value.unpack(), path, leaves, depth, scalars)
     if kind in _TAGS:
         if SHARDED in value:
-            scalars = None  # where a shard lies belongs to the structure
+            # This dict describes a shard. Its shape and offsets belong to the structure, so keep
+            # them in the skeleton.
+            scalars = None
         return {
             _TAGS[kind]: [
                 [key, _encode(item, _join_path(path, key), leaves, depth + 1, scalars)]
@@ -328,7 +330,9 @@ def _decode(node: Any, leaves: dict[int, Any]) -> Any:
         return node
     ((tag, body),) = node.items()
     if tag == "a":
-        return leaves.pop(body)  # only once, because a restore may copy each reference
+        # Hand out each array only once. A forged skeleton could otherwise name one many times, and
+        # a restore may copy it each time.
+        return leaves.pop(body)
     if tag == "b":
         return b64decode(body, validate=True)
     if tag == "f":

@@ -88,6 +88,7 @@ def _ask_kernel(local: TcpEndpoint, remote: TcpEndpoint) -> TcpSocket | None:
     local_address, local_port = local
     remote_address, remote_port = remote
     family = socket.AF_INET if local_address.version == 4 else socket.AF_INET6
+    # The request is a ``struct inet_diag_req_v2``.
     request = struct.pack("=BBxxI", family, socket.IPPROTO_TCP, 0xFFFFFFFF)  # in any state
     # The last two values mean: any interface, no cookie.
     request += struct.pack(
@@ -105,6 +106,7 @@ def _ask_kernel(local: TcpEndpoint, remote: TcpEndpoint) -> TcpSocket | None:
         if code != errno.ENOENT:
             raise OSError(code, os.strerror(code))
         return None
+    # A socket without an inode is open in no process, so its user id means nothing.
     state, user, inode = _ANSWER.unpack_from(answer, _HEADER.size)
     return TcpSocket(local, remote, state, user if inode else None)
 
@@ -145,8 +147,9 @@ def iter_own_sockets() -> Iterator[socket.socket]:
             # only sockets.
             if not os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
                 continue
-            # Without the flag, a default timeout that the script has set would make the library's
-            # socket non-blocking.
+            # The copy shares its mode with the library's socket. If the script has set a default
+            # timeout, Python would make both non-blocking. With SOCK_NONBLOCK, it leaves the mode
+            # alone.
             copy = socket.socket(
                 -1, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=os.dup(int(name))
             )

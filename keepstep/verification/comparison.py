@@ -3,6 +3,15 @@
 The distance of an array is sum|repeated - first| / sum|first - before|. In the mean, rounding to a
 coarse type changes neither sum, so this also works for bfloat16. It would inflate a sum of squares.
 ``benchmarks/verification.py`` measures the error rates.
+
+A *sample* has a *reading* of a few elements for each value, by path. The reading's kind says what a
+difference proves. WEIGHT and ARRAY are the major arrays, and a MINOR array may be all rounding
+noise. A RATE is a learning rate. A NUMBER of a part or a HINT, which is a metric, may be a time.
+
+A distance's ``beyond_resolution`` is the share that the spacing of the float type cannot explain.
+Its ``trimmed`` leaves out the elements that differ most, and exists only for major arrays with many
+changed elements. The verdict is EXACT, CLOSE (only rounding), DIFFERS (a fault) or UNVERIFIED (we
+cannot tell). The first two *pass*.
 """
 
 from __future__ import annotations
@@ -70,6 +79,7 @@ def compare_step(
     ``device_updates``: how many updates the step has made on an accelerator.
     """
     first = {path: reading for path, reading in first.items() if path in repeated}
+    # If the step has changed nothing, equal results prove nothing.
     if not has_trained(before, first):
         return StepComparison(
             Verification.UNVERIFIED, "changed nothing that was sampled both times"
@@ -88,10 +98,12 @@ def compare_step(
     other_paths = _find_other_differences(distances, verification, decisive)
     others = ", ".join(_describe_values(path, first, repeated) for path in other_paths)
 
+    # Without arrays, a pass is too weak to outweigh a metric that differs.
     if verification.has_passed and others and not has_arrays:
         detail = f"changed no array of a part, and these values differ: {others}"
         return StepComparison(Verification.UNVERIFIED, detail)
-    # No kernel rounds a learning rate, so its difference is a fault after any number of updates.
+    # Many updates on an accelerator may amplify rounding to any distance. But no kernel rounds a
+    # learning rate, so its difference is a fault after any number of updates.
     may_be_amplified = verification is Verification.DIFFERS and device_updates > MOST_UPDATES
     if may_be_amplified and decisive and decisive.kind is not ReadingKind.RATE:
         detail = (
@@ -152,9 +164,11 @@ def measure_distance(
     changed = (first_values != start_values) | (repeated_values != start_values)
     update = abs(first_values - start_values)[changed]
     error = abs(repeated_values - first_values)[changed]
+    # This is about the gap between two neighboring floats of the original type, at each element.
     spacing = first.epsilon * np.maximum(abs(first_values), abs(repeated_values))[changed]
     trimmed = None
     if first.kind in (ReadingKind.WEIGHT, ReadingKind.ARRAY) and len(error) >= FEWEST_CHANGED:
+        # Drop the largest errors, an eighth and two more, so that a few elements cannot decide.
         outliers = len(error) // 8 + 2
         kept = np.argsort(error)[:-outliers]
         trimmed = _divide_sums(error[kept], update[kept])
@@ -170,7 +184,11 @@ def measure_distance(
 
 
 def judge_distances(distances: list[ValueDistance]) -> tuple[Verification, ValueDistance | None]:
-    """Return the verdict, and the value that has decided it, or None if all are equal."""
+    """Return the verdict, and the value that has decided it, or None if all are equal.
+
+    A learning rate that differs is always a fault. Next, the large arrays decide if any of them
+    differs. Otherwise, the small values do.
+    """
     unequal = [distance for distance in distances if not distance.is_equal]
     if not unequal:
         return Verification.EXACT, None
@@ -178,8 +196,8 @@ def judge_distances(distances: list[ValueDistance]) -> tuple[Verification, Value
         if distance.kind is ReadingKind.RATE and distance.beyond_resolution >= DIFFERS:
             return Verification.DIFFERS, distance
 
-    # If large arrays differ, kernels may round in other ways. Then small values prove no fault,
-    # but one that is far off prevents a pass.
+    # If large arrays differ, the kernels may not be deterministic. A difference in a small value
+    # then proves no fault, but one that is far off still prevents a pass.
     large = [distance for distance in unequal if distance.trimmed is not None]
     if large:
         verification, decisive = _judge_large_arrays(large)
@@ -203,7 +221,12 @@ def judge_distances(distances: list[ValueDistance]) -> tuple[Verification, Value
 
 
 def _judge_large_arrays(unequal: list[ValueDistance]) -> tuple[Verification, ValueDistance]:
-    """Return the verdict on arrays that have a trimmed distance, and the one that decided it."""
+    """Return the verdict on arrays that have a trimmed distance, and the one that decided it.
+
+    It is a fault if the median array is off by DIFFERS, or a single one by DIFFERS_ALONE. It is
+    only rounding if the median array is within CLOSE, and no array stands out. Anything between
+    stays unverified.
+    """
     # Leave out trimmed distances of 0, because a coarse type leaves most elements equal.
     trimmed = {array: array.trimmed for array in unequal if array.trimmed}
     if trimmed:

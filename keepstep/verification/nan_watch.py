@@ -26,12 +26,15 @@ class NanWatch:
     def is_ruined(self, sample: StateSample) -> bool | None:
         """Return whether NaN has ruined the weights, or None if the sample proves nothing."""
         weights = _select_floats(sample, ReadingKind.WEIGHT)
+        # If the sample does not say which arrays are weights, look at all its major arrays.
         nan_counts = self._count_nan(weights or _select_floats(sample, ReadingKind.ARRAY))
         paths_with_nan = {path for path, count in nan_counts.items() if count}
+        # The state was ruined before this stage began, so any NaN in the first sample counts.
         if self._follows_nan and nan_counts:
             self._follows_nan = False
             self._ruined_paths = paths_with_nan
-        # The weights stay ruined until we see one without its NaN. A sample may lack some parts.
+        # The weights stay ruined until we see one of the ruined arrays without NaN. An array that
+        # is missing from this sample proves nothing.
         healed_paths = {path for path in self._ruined_paths if nan_counts.get(path) == 0}
         if self._ruined_paths and not healed_paths:
             return True
@@ -52,7 +55,11 @@ class NanWatch:
         return self._is_mostly_nan(nan_counts, paths)
 
     def _count_nan(self, sample: StateSample) -> dict[str, int]:
-        """Return the number of NaN in each reading. Note which paths are clean, and which train."""
+        """Return the number of NaN in each reading. Note which paths are clean, and which train.
+
+        A path is *clean* if its first sample had no NaN. It *trains* if it is clean, and has
+        changed since without getting NaN.
+        """
         counts = {}
         for path, reading in sample.items():
             is_nan = reading.values != reading.values
@@ -60,7 +67,7 @@ class NanWatch:
             first = self._first_readings.setdefault(path, reading)
             if counts[path] or path in self._trained_paths:
                 continue
-            if first is reading:
+            if first is reading:  # we see this path for the first time
                 self._clean_paths.add(path)
             elif path in self._clean_paths and not readings_equal(first, reading):
                 self._trained_paths.add(path)

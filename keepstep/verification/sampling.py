@@ -127,11 +127,13 @@ def _sample_torch(tensor: torch.Tensor) -> Any:
 
     torch = sys.modules["torch"]
     plain_types = torch.Tensor, torch.nn.Parameter
+    # A subclass, or a parameter that DeepSpeed has partitioned, keeps its values in another tensor.
     if type(tensor) not in plain_types or hasattr(tensor, "ds_tensor"):
         tensor = local_shard(tensor)
     if type(tensor) not in plain_types:
         return None
-    # Keep this outside of the ``try``: an error here must not leave a sample of only small arrays.
+    # Keep this outside of the ``try``. If an error here were swallowed, we would silently sample
+    # only the small arrays.
     indices = _sample_indices(tensor.numel(), tensor.device)
     try:
         # FSDP frees the memory of what it has gathered. A view into that still has an offset.
@@ -139,6 +141,7 @@ def _sample_torch(tensor: torch.Tensor) -> Any:
             tensor.storage_offset() and not tensor.untyped_storage().size()
         ):
             return None
+        # Read a contiguous tensor on the host with NumPy, which is faster than a torch operation.
         if tensor.dtype is torch.float32 and (data := host_bytes(tensor)):
             return np.frombuffer(data, np.float32).take(_sample_indices(tensor.numel()))
         return tensor.detach().take(indices)

@@ -1,4 +1,8 @@
-"""Chooses the values of a part that a sketch samples. The cost does not grow with the part."""
+"""Chooses the values of a part that a sketch samples. The cost does not grow with the part.
+
+A *sketch* is a small sample of the state, which shows whether a repeated step has the same result.
+A *part* is an object that the script has passed to ``run.restore``.
+"""
 
 from __future__ import annotations
 

@@ -53,6 +53,7 @@ def check_url(url: str) -> None:
     if problem is not None:
         raise DeliveryError(problem)
     if url_scheme(url) not in WEBHOOKS:
+        # Apprise validates the URL of a mail or chat service when it parses it.
         _build_apprise(url)
         return
     try:
@@ -88,6 +89,7 @@ def _keep_urls_out_of_logs() -> None:
 
 
 def _post_to_webhook(notification: Notification, url: str, secret: str | None) -> None:
+    """POST a notification as JSON, with the headers of Standard Webhooks. Raises DeliveryError."""
     at = (
         datetime.fromtimestamp(notification.at, UTC)
         .isoformat(timespec="milliseconds")
@@ -112,6 +114,7 @@ def _post_to_webhook(notification: Notification, url: str, secret: str | None) -
     }
     if secret is not None:
         headers["webhook-signature"] = Webhook(secret).sign(notification.message_id, now, body)
+    # Only the status matters, so do not read the body of the answer.
     with httpx.stream("POST", url, content=body, headers=headers, timeout=TIMEOUT_S) as answer:
         if not answer.is_success:
             raise DeliveryError(
@@ -136,7 +139,8 @@ def _build_apprise(url: str) -> Any:
         http_redirects=False,
     )
     try:
-        # `add` would split the text into several URLs, which we have not checked.
+        # Don't use Apprise's ``add``. It would split the text into several URLs, which we have not
+        # checked.
         service = apprise.Apprise.instantiate(url, asset=asset)
     except Exception:
         service = None
@@ -157,6 +161,7 @@ def _build_apprise(url: str) -> Any:
 
 
 def _send_with_apprise(notification: Notification, url: str) -> None:
+    """Send a notification as a mail or a chat message. Raises DeliveryError."""
     text = " ".join(notification.text.split())
     if url_scheme(url) in MAIL:
         summary, _, _ = text.partition(". See `")  # the subject leaves out the command to run
@@ -164,6 +169,7 @@ def _send_with_apprise(notification: Notification, url: str) -> None:
         body = text
     else:
         title = ""
+        # Replace the characters that a chat would read as mentions or links.
         body = text.translate(HARMLESS)[:CHAT_CHARACTERS]
     with _build_apprise(url).notify(
         body, title, body_format="text", log_level=logging.DEBUG

@@ -2,6 +2,11 @@
 
 A step is the ``JobUpdate`` of one job. Invariants: each job gets at most one step; an error in one
 job does not affect the others.
+
+``resting`` remembers unchanged jobs between plans. A resting job holds no nodes and is skipped, and
+all others are awake. A steady job trains without news, so its last step is reused. A stray group
+still exists although its attempt has ended, and its job is called orphaned. A job is broken if a
+rule has raised an error for it.
 """
 
 from __future__ import annotations
@@ -48,6 +53,7 @@ def plan_jobs(
     awake = resting.wake(world, now)
     orphaned = {job_id for job_id, _ in world.orphaned_groups}
     steps, broken = _decide_each(awake, world, orphaned, resting, now, roots)
+    # A job gets only one step. So one that has just changed joins the queue in the next plan.
     waiting = [
         step.job for step in steps.values() if not step.changed and is_waiting_for_nodes(step.job)
     ]
@@ -110,6 +116,8 @@ def _decide_each(
             steps[job.id] = resting.steady[job.id].step
         else:
             try:
+                # A victim normally saves and ends by itself. The server ends it only if it has been
+                # unable to save for too long.
                 must_leave = key in victims and has_overstayed(job, now)
                 step = _decide_one_job(job, world, now, roots, must_leave)
                 steps[job.id] = update_snapshot_site(step, world.nodes, now)
@@ -188,8 +196,10 @@ def _decide_one_job(
     """
     group_key = (job.id, job.attempt)
     attempt = world.attempts.get(job.id)
+    # The job still waits for the jobs in its ``after``.
     if job.chain.awaits and job.state is JobState.PENDING and job.desired is DesiredJobState.RUN:
         return chains.decide_chained_job(job, world.parents, now)
+    # A hold, such as a cost limit, keeps a job suspended although its user wants it to run.
     hold = find_hold(job, world.sets, world.rules.projects, now)
     if (
         is_waiting_for_nodes(job)
@@ -217,7 +227,11 @@ def _decide_one_job(
 
 
 def _find_victims(jobs: Iterable[Job], now: float) -> set[tuple[str, int]]:
-    """Return (job id, attempt number) of the attempts that saved claims want to end by now."""
+    """Return (job id, attempt number) of the attempts that saved claims want to end by now.
+
+    A claim is capacity that belongs to a waiting job. It binds once all jobs that must leave that
+    capacity have trained for long enough to be preempted.
+    """
     victims: set[tuple[str, int]] = set()
     for job in jobs:
         claim = job.turn.claim

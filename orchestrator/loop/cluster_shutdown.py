@@ -2,6 +2,9 @@
 
 Jobs that have just finished keep their result, so they do not run again. The others save their
 newest state and are marked as taken down, which does not count as a failure.
+
+A "group" is the Ray actors of one attempt of a job. ``fence`` is the number of the lease that the
+caller has taken from the server.
 """
 
 from __future__ import annotations
@@ -54,10 +57,12 @@ def stop_jobs(
     groups did not respond or end in time. Raises Unavailable if the database does not respond.
     """
     jobs, attempts = list_live_jobs(store)
+    # Mark the attempts as being taken down. The passes below then ask their groups to end.
     if save:
         _save_updates(
             store, fence, [begin_takedown(job, attempts[job.id], clock.now()) for job in jobs]
         )
+    # To save, a group needs the grace period of its ranks, and time for a final checkpoint.
     grace_s = max((job_grace_s(job, attempts[job.id]) for job in jobs), default=0.0)
     last_response_at = clock.now()
     deadline = last_response_at + (grace_s + FINAL_SAVE_S + END_MARGIN_S if save else RESPONSE_S)
@@ -75,17 +80,20 @@ def stop_jobs(
 def _decide_once(
     store: JobStore, groups: GroupBackend, fence: int, now: float, roots: StorageLayout, save: bool
 ) -> set[GroupPresence]:
-    """Make one pass of the control loop that starts nothing.
+    """Make one pass of the control loop that starts nothing, and only ends groups.
 
-    Return the presence of the groups that are worth waiting for.
+    Return the presence (such as PRESENT or SILENT) of each group that is worth waiting for. So an
+    empty set means that we are done. A failed pass returns UNKNOWN, so that the caller tries again.
     """
     jobs, attempts = list_live_jobs(store)
     try:
         views = groups.observe([(job.id, job.attempt) for job in jobs], None)
     except Unavailable:
         return {GroupPresence.UNKNOWN}
+    # Reports come from the jobs, so check them before the rules use them.
     views = validate_views(views, jobs, attempts, roots.folder_of, now)
     world = ClusterView(jobs, attempts, views, nodes=None)  # without nodes, no job is placed
+    # ``book_all`` saves the time of each attempt to the ledger now, because no later pass may come.
     steps = plan_jobs(world, now, roots, book_all=True).steps
     try:
         for step in steps:

@@ -1,6 +1,7 @@
 """Compares what jobs, sets and projects have spent with their limits, before each plan.
 
-``holds`` then suspends the jobs.
+A "set" is a sweep or a study, and a limit's "owner" is the job, set or project that has it. This
+pass only marks a limit as reached. The rules in ``core.model.holds`` then suspend the jobs.
 """
 
 from __future__ import annotations
@@ -53,7 +54,10 @@ class CostPass:
         self._cached_spending: dict[tuple[str, CostLimit], _CachedSpending] = {}
 
     def run(self, world: ClusterView, fence: int, now: float) -> ClusterView:
-        """Return the world with the limits as they stand now. Raises Unavailable, LeaseLost."""
+        """Check each limit, save those that change, and return the world with the new limits.
+
+        Raises Unavailable, LeaseLost.
+        """
         projects = world.rules.projects
         previous_spending = self._cached_spending
         self._cached_spending = {}  # keeps only the entries that this pass uses
@@ -78,6 +82,7 @@ class CostPass:
             if isinstance(owner, Job) and owner.started_at is None and not running_attempts[key]:
                 return owner  # it has not run yet
             if isinstance(owner, Project):
+                # A project's limit starts over each month.
                 limit = limit.in_month(now)
             if limit.reached:
                 return owner
@@ -114,8 +119,11 @@ class CostPass:
     ) -> CurrentSpending:
         """Return what the owner of a limit has spent, and how fast it is spending.
 
-        While the same attempts run, extrapolate the ``cached`` sum instead of querying the ledger.
+        That is the sum in the ledger, plus the time of the ``running`` attempts that is not booked
+        there yet. The sum takes a query. So while the same attempts run, we extrapolate the
+        ``cached`` result of an earlier pass at their hourly price.
         """
+        # An attempt's newest ledger period describes the hardware that it holds now.
         rates = [
             (attempt, self._costs.rate(attempt.meter.open[-1].shares, now))
             for attempt in running
@@ -133,9 +141,11 @@ class CostPass:
                 (rate.hourly or 0.0) * unposted_s(attempt, now) / HOUR for attempt, rate in rates
             )
             took_s = time.perf_counter() - began
+            # Far means that twice the longest reuse would not reach the limit.
             is_limit_far = spent + hourly * 2 * FAR_REUSE_S / HOUR < limit.amount
             valid_until = now + _choose_reuse_s(bool(running), is_limit_far, took_s)
         self._cached_spending[owner_key, limit] = _CachedSpending(spent, now, valid_until, attempts)
+        # Jobs keep spending while they pause, so the limit must trigger earlier by this amount.
         cost_until_paused = sum(
             (rate.hourly or 0.0) * _estimate_pause_s(attempt) / HOUR for attempt, rate in rates
         )
@@ -184,7 +194,10 @@ class CostPass:
 
 
 def _choose_reuse_s(is_running: bool, is_limit_far: bool, sum_took_s: float) -> float:
-    """Return for how long later passes may extrapolate a sum from the ledger."""
+    """Return for how long later passes may extrapolate a sum from the ledger.
+
+    Near the limit, each pass sums again, unless the query is slow enough to hold up the loop.
+    """
     if not is_running:
         return IDLE_REUSE_S
     if is_limit_far:

@@ -3,6 +3,9 @@
 - Actions start only while this server holds the lease, and every call carries its fence.
 - Actions are idempotent and may fail. A later pass decides on them again.
 - A group never has two actions at the same time.
+
+A "group" is the Ray actors of one attempt of a job. The "fence" is the number of this server's
+lease, by which coordinators refuse a former leader.
 """
 
 from __future__ import annotations
@@ -37,8 +40,9 @@ class ActionExecutor:
 
     ``require`` returns the lease's fence or raises LeaseLost. ``submit`` is a thread pool's.
 
-    After a group is removed, ``settle`` is called with its job's id and ``wake`` is set, because
-    another job may wait for the nodes.
+    After a group is removed, ``settle`` gets its job's id, to update the job's list of checkpoints.
+    Then ``wake`` is set, because another job may wait for the nodes. ``with_user`` adds the job's
+    Unix user to a spec.
     """
 
     def __init__(
@@ -72,7 +76,11 @@ class ActionExecutor:
                     future.add_done_callback(self._wake_if_removed)
 
     def collect(self) -> tuple[frozenset[AttemptKey], dict[AttemptKey, str]]:
-        """Return the groups removed since the last call, and why other removals failed."""
+        """Return the groups removed since the last call, and why other removals failed.
+
+        Forget all finished actions, so that their groups can get new ones. Only removals have a
+        result for the next pass. It sees the effect of other actions when it observes the groups.
+        """
         removed: set[AttemptKey] = set()
         problems: dict[AttemptKey, str] = {}
         for key, (action, future) in list(self._running.items()):

@@ -1,6 +1,8 @@
 """The loop for sweeps and studies: observe, decide, save, act.
 
-It uses jobs from outside, so the reconciler never waits for it.
+A "set" is a sweep or a study. Its members are ordinary jobs, and those of a study are its trials. A
+rung is a step at which a sweep pauses its members to compare them. This loop only submits and
+steers those jobs, as a user would, so the reconciler never waits for it.
 
 - Only the server that holds the lease runs passes, and a pass may crash anywhere.
 - Reads from storage run in the background. One set's hanging storage does not hold up another.
@@ -94,7 +96,9 @@ class _BackgroundReads:
     def get(self, key: ReadKey, read: Callable[[], T], *, once: bool = False) -> T | None:
         """Return the result of ``read``, or None while it runs or after it has failed.
 
-        The first call for a ``key`` starts the read. ``once``: do not cache the result.
+        The first call for a ``key`` starts the read in a thread, and waits a moment, so that fast
+        storage answers in the same pass. A slow or failed read sets ``problem``. ``once``: do not
+        cache the result.
         """
         self._requested_in_pass.add(key)
         if key not in self._reads:
@@ -150,6 +154,7 @@ class _ConclusionRunner:
             with lock:
                 return conclude()
 
+        # A call with outdated inputs runs to its end, but its result is never returned.
         used_inputs, call = self._calls.get(job.id, (None, None))
         if call is None or (call.done() and used_inputs != inputs):
             used_inputs = inputs
@@ -217,8 +222,10 @@ class ExperimentLoop:
         """
         fence = self._get_fence()
         sets = [] if fence is None else self._store.sets.open()
+        # Drop the background work of sets that have ended.
         self._reads = {job.id: self._reads.get(job.id) or _BackgroundReads() for job in sets}
         self._conclusions.keep_only({job.id for job in sets})
+        # The jobs that a set must wait for before it starts.
         parents = self._store.sets.parents(sets)
         projects = self._store.projects.all() if sets else {}
         for job in sets:
@@ -251,7 +258,8 @@ class ExperimentLoop:
                 _log.exception(
                     "a pass over the sweeps and studies failed; retrying in %g s", IDLE_S
                 )
-            # The reconciler and the API share the interpreter.
+            # The reconciler and the API share the interpreter, so rest in proportion to the CPU
+            # time used. ``hurry`` can shorten only the second wait.
             rest_s = REST_FACTOR * (time.thread_time() - cpu_before_s)
             self._stopping.wait(rest_s)
             self._pass_due.wait(max(0.0, (BUSY_S if has_active_sets else IDLE_S) - rest_s))
@@ -267,14 +275,18 @@ class ExperimentLoop:
         """Observe one sweep or study, decide about it, save the decision, and act on it."""
         experiment = self._observe(job)
         now = self._clock.now()
+        # Why KeepStep must keep the set suspended, such as a reached cost limit, or None.
         hold = find_hold(job, {}, projects, now)
         decide = partial(decide_experiment, job, experiment, parents, hold, now)
+        # Once no trial is active, a study's decision can take long, so it runs in the background.
+        # Its result counts only while these inputs stay the same.
         inputs = (job.version, hold, experiment.counts, set(experiment.trials), experiment.problem)
         is_study_concluding = experiment.trials and not experiment.active
         update = self._conclusions.get(job, inputs, decide) if is_study_concluding else decide()
         if update is None:  # the conclusion still runs in the background
             return
         updated_job, decision = update
+        # For a sweep with a best member, this is that member's id. Otherwise it is the set's own.
         best_id = updated_job.results_id
         if updated_job.state is JobState.SUCCEEDED and best_id != job.id:
             # People will use the best member's result, so the set shows that member's warnings.
@@ -328,11 +340,13 @@ class ExperimentLoop:
         for member, member_job in filter(has_result, experiment.active):
             if sweep.metric and member_job is not None:
                 score = reads.get(
+                    # ``stop_at`` is the step of its rung, so each rung gets a new read.
                     (member_job.id, str(member_job.stop_at)),
                     partial(self._measurements.read_score, member_job, sweep.metric.name),
                 )
                 if score is not None:
                     scores[member.number] = score
+        # All members have finished the rung. Only now does the rule need the whole list.
         is_idle = not (experiment.active or due) and state.started == state.total
         return replace(
             experiment,
@@ -344,7 +358,12 @@ class ExperimentLoop:
     def _observe_study(
         self, job: Job, experiment: ExperimentView, reads: _BackgroundReads
     ) -> ExperimentView:
-        """Add what the trials have measured and, once none is active, the cluster's failures."""
+        """Add what the trials have measured and, once none is active, the cluster's failures.
+
+        An ended trial is read whole from storage, once. A running one comes from the database. If
+        the study has a target (``until``), we also keep reading its curve, to see whether it has
+        got there.
+        """
         study = job.spec.study
         trials = dict[str, TrialResult]()
         assert study is not None
@@ -373,6 +392,9 @@ class ExperimentLoop:
 
     def _build_member(self, job: Job, start: MemberStart, now: float) -> tuple[Job, JobEvent]:
         """Return a new, unsaved job for a member of the set ``job``, and its first event."""
+        # In the retry of a set, a member continues from its job in the original set. Other members
+        # start from the set's checkpoint: always in a sweep, and in a study if the trial asks for
+        # it.
         retried_job = start.follows
         origin = None  # the checkpoint that the member starts from
         if retried_job is not None:
@@ -380,6 +402,7 @@ class ExperimentLoop:
             origin = find_newest_valid(retried_job, checkpoints) or retried_job.origin
         elif start.spec.start_from or job.spec.sweep:
             origin = job.origin
+        # The fields that the server chose for a sweep hold for its members too, except the name.
         chosen = tuple(name for name in job.chosen if name != "name") if job.spec.sweep else ()
         member_job = Job(
             id=new_job_id(),
@@ -417,6 +440,7 @@ class ExperimentLoop:
                     service.resume(job_id)
                 else:
                     service.suspend(job_id)
+        # Some studies kill a rank on purpose, to test or measure the recovery.
         for job_id, rank in decision.kills.items():
             with suppress(RefusedError, NotFoundError):
                 self._drills.drill(job_id, "kill", rank)

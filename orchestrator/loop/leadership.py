@@ -1,5 +1,8 @@
 """Takes and renews the lease that makes this server the leader.
 
+The fence is the lease's number, which grows with each new leader. The database and the coordinators
+refuse an older one.
+
 ``fence`` is None unless the lease was renewed within ``HOLD_S``, counted from before the renewal
 was sent. So a server that was suspended wakes up without a fence and cannot act.
 """
@@ -110,13 +113,18 @@ class LeaderElector:
         if renewed is None:
             self.drop(lease.fence)
             return
-        had_expired = self.fence is None  # the database was unavailable
+        # After a long gap, such as a database outage, the reconciler has stopped acting. Wake it.
+        had_expired = self.fence is None
         self._held_lease = renewed
         self._renewed_at = began
         if had_expired:
             self._wake.set()
 
     def _take_if_free(self, now: float) -> None:
+        """Take the lease if it was released, or has gone without a renewal for long enough.
+
+        We time that on our own clock, from when we first saw the lease as it is now.
+        """
         self._observation = observe_lease(self._observation, self._leases.lease(), now)
         if not (self._is_sole_server or can_take_lease(self._observation, self._cluster, now)):
             return

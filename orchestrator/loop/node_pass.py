@@ -4,6 +4,10 @@
   next one.
 - Checks and clears are saved as pending before they start. If the server dies, the next one runs
   them again.
+
+A node's monitor reports its conditions (faults). A "check" runs active tests there, and a "clear"
+ends conditions on request. An incident is a failure of a job, which may blame a node. ``world`` is
+all that the reconciler has observed in this pass.
 """
 
 from __future__ import annotations
@@ -100,14 +104,17 @@ class NodePass:
         plan = plan_nodes(observed, now)
         self._save(plan, fence)
         self._skip_settled_incidents(observed.incidents, now)
+        # Apply the saved changes to our copy of the records. A renamed node loses its former ones.
         replaced = {record.name for change in plan.changes for record in change.former}
         records = {name: record for name, record in records.items() if name not in replaced}
         records |= {change.record.name: change.record for change in plan.changes}
 
         self._start_calls(records, observed.busy)
+        # Show the scheduler which nodes may take jobs.
         world = apply_cordons(
             world, records, now, monitored=self._monitors is not None, proofs=observed.proofs
         )
+        # The rest is bookkeeping: the cluster's GPU time, and the use of memory and GPUs.
         self._capacity.update(world, fence, now)
         memory_percent = {
             name: report.usage.memory_percent
@@ -135,6 +142,7 @@ class NodePass:
         renamed = {name: former[0] for name, former in find_former_records(records, nodes).items()}
         self._read_reports({**records, **renamed}, now)
         check_results, reports_after_clear = self._collect_results(records)
+        # The regular reports may be older than a clear, and still show its condition.
         self._reports |= reports_after_clear
         incidents = self._store.blaming(self._last_settled_incident_id, now - DAY)
         alarms = self._store.alarms()
@@ -161,14 +169,21 @@ class NodePass:
     def _skip_settled_incidents(
         self, incidents: Sequence[tuple[int, Incident]], now: float
     ) -> None:
-        """Stop reading the incidents that are too old to change. ``incidents``: oldest first."""
+        """Stop reading the incidents that are too old to change.
+
+        The blame for a newer one may still move to a node that turns out to be lost. ``incidents``:
+        each with its id, oldest first.
+        """
         for incident_id, incident in incidents:
             if abs(now - incident.at) <= INCIDENT_SETTLES_S:
                 return
             self._last_settled_incident_id = incident_id
 
     def _read_reports(self, records: Mapping[str, NodeRecord], now: float) -> None:
-        """Refresh the monitors' health reports, unless they are recent. A failure leaves none."""
+        """Refresh the monitors' health reports, unless they are recent. A failure leaves none.
+
+        We pass each monitor's saved state along, so that a new monitor continues from it.
+        """
         if self._monitors is None or abs(now - self._reports_at) < REPORTS_REUSE_S:
             return
         self._reports = {}
@@ -187,7 +202,10 @@ class NodePass:
     def _read_proofs(
         self, nodes: Sequence[Node], records: Mapping[str, NodeRecord]
     ) -> dict[str, StorageProof]:
-        """Return what is known about each node's access to the shared storage, by Ray id."""
+        """Return what is known about each node's access to the shared storage, by Ray id.
+
+        A node must prove it again when its ``proof_trigger`` changes, such as after a new mount.
+        """
         if self._proofs is None:
             return {}
         return self._proofs.proofs(
@@ -203,7 +221,9 @@ class NodePass:
     ) -> tuple[dict[str, tuple[CheckResult, ...]], dict[str, HealthReport]]:
         """Return the results of finished checks, and the reports after finished clears, by node.
 
-        Each is kept until the node's saved record no longer waits for it.
+        We return each result again in every pass until the node's saved record no longer waits for
+        it, so a failed save loses nothing. A check that raised counts as UNKNOWN. A clear that
+        raised is forgotten, so that it starts again.
         """
         checked = {}
         cleared = {}
@@ -245,12 +265,17 @@ class NodePass:
             if len(running) >= MAX_CALLS:
                 return
             last_request, _ = self._calls.get(name, (None, None))
+            # One call per node at a time. An equal request has finished, and its result awaits
+            # saving.
             if name in running or last_request == request:
                 continue
+            # A check under load needs the node for itself. It also takes long, so such checks must
+            # not fill all places.
             if _is_load_check(request):
                 running_load_checks = sum(map(_is_load_check, running.values()))
                 if records[name].is_held(busy_node_ids) or running_load_checks >= MAX_LOAD_CHECKS:
                     continue
+            # Partners for a network check: other nodes that are in service and have no job.
             idle_names = [
                 other.name
                 for other in records.values()
@@ -330,11 +355,13 @@ class CapacityMeter:
             self._saved_at = now
         elif abs(now - self._counted_at) < COUNT_INTERVAL_S:
             return
+        # The previous count stands for the time since it was made.
         self._unsaved = add_capacity_time(self._unsaved, self._gpus, self._counted_at, now)
         self._gpus = count_gpus(world.nodes or (), world.attempts.values())
         self._counted_at = now
         if self._unsaved and abs(now - self._saved_at) >= SAVE_INTERVAL_S:
-            # No second try: a write that failed may have been committed.
+            # Clear the time before the write. One that fails may still have been committed, so a
+            # second try could count it twice.
             hours = self._unsaved
             self._unsaved = {}
             self._saved_at = now

@@ -5,6 +5,10 @@
   dropped and made again.
 - One bad job or slow call does not hold up the others.
 - A pass may crash anywhere. The next one continues from the saved and observed state.
+
+``world`` is all that a pass has observed, and a "step" is the decision about one job. A "group" is
+the Ray actors of one attempt. The "fence" is the number of this server's lease, by which the
+database and the coordinators refuse a former leader.
 """
 
 from __future__ import annotations
@@ -181,6 +185,7 @@ class Reconciler:
         fence = self._lease.fence
         if fence is None:
             return FOLLOW_S
+        # If this pass gets stuck, the lease is no longer renewed, so another server can take over.
         self._lease.pass_begins()
         began = time.perf_counter()
         try:
@@ -197,6 +202,7 @@ class Reconciler:
 
     def _run_pass(self, fence: int) -> float:
         """Observe, decide, save and act once. Return the pause until the next pass in seconds."""
+        # Observe. Removals from earlier passes run in threads, and report here.
         removed_groups, removal_problems = self._executor.collect()
         world = self._observer.world(fence, removed_groups, removal_problems)
         world = self._judge_nodes(self._without_failed_reports(world), fence)
@@ -204,12 +210,15 @@ class Reconciler:
             world = replace(world, warm_nodes=self._warm_up_pass.warm_nodes)
         now = self._clock.now()
         world = self._judge_costs(world, fence, now)
+        # Decide. ``_resting`` remembers unchanged jobs, which the plan can skip.
         plan = plan_jobs(world, now, self._roots, resting=self._resting)
-        # If a job broke even without its report, the next pass reads its report again.
+        # A job is "broken" if deciding about it raised an error. The next pass ignores its report,
+        # which may be the cause. If the job broke even without its report, we read it again.
         self._failed_job_ids = plan.broken.keys() - self._failed_job_ids
         for job_id, error in plan.broken.items():
             self._errors += 1
             _log.error("%s", error, extra={"job": job_id})
+        # Save, then act. Stray groups have no live attempt, so their removal needs nothing saved.
         saved_steps, conflicts = self._save(plan, fence)
         self.last_pass_at = self._clock.now()
         actions = [action for step in saved_steps for action in step.actions]
@@ -217,6 +226,7 @@ class Reconciler:
         if world.nodes is not None:
             self._autoscaling.ask_for(plan.demand, now)
         self._warm_free_nodes(world, now)
+        # After a change of state or a dropped decision, there is probably more to do at once.
         jobs_before = {job.id: job for job in world.jobs}
         if conflicts or any(
             _has_state_changed(step, jobs_before[step.job.id], world) for step in saved_steps
@@ -226,9 +236,10 @@ class Reconciler:
         return min(_choose_pause_s(plan, world, now), longest_pause_s)
 
     def _without_failed_reports(self, world: ClusterView) -> ClusterView:
-        """Leave out the reports that may have caused a failure in the last pass.
+        """Ignore the reports of jobs for which the last pass could not make or save a decision.
 
-        So no report can block a cancel, a limit or the bill.
+        A report that the server cannot process would otherwise fail each pass. It would block the
+        job's cancel, its limits and its billing.
         """
         problem = "the server could not process it, and its log says why"
         refused = {
@@ -274,7 +285,11 @@ class Reconciler:
             _log.exception("KeepStep cannot warm free nodes, so they may take over more slowly")
 
     def _save(self, plan: ReconcilePlan, fence: int) -> tuple[list[JobUpdate], int]:
-        """Save the decisions. Return those whose actions may start, and the number of conflicts."""
+        """Save the decisions. Return those whose actions may start, and the number of conflicts.
+
+        A conflict means that the job has changed since it was read, so its decision is dropped.
+        Steps that only change why a job waits are saved together at the end.
+        """
         saved_steps = []
         conflicts = 0
         for step in plan.steps:
@@ -283,6 +298,7 @@ class Reconciler:
                     self._store.save_step(step, fence)
                     log_events(*step.events)
                     if step.job.member_of and step.job.state.final:
+                        # Its sweep or study may now start the next member.
                         self._member_ended()
                 saved_steps.append(step)
             except VersionConflictError:
@@ -291,7 +307,7 @@ class Reconciler:
                 raise
             except Exception:
                 self._errors += 1
-                self._failed_job_ids.add(step.job.id)
+                self._failed_job_ids.add(step.job.id)  # the next pass ignores its report
                 _log.exception(
                     "a decision about this job cannot be saved; the next pass tries again",
                     extra={"job": step.job.id},
@@ -354,6 +370,7 @@ def _choose_pause_s(plan: ReconcilePlan, world: ClusterView, now: float) -> floa
         pause_s = UNSETTLED_S
     if any(job.state is JobState.PENDING for job in world.jobs):
         pause_s = min(pause_s, SETTLED_S)
+    # The rules may have a deadline of their own, such as the end of a backoff.
     if plan.look_again_at is None:
         return pause_s
     return max(SOON_S, min(pause_s, plan.look_again_at - now))

@@ -46,11 +46,13 @@ class UsageMeter:
 
         ``records`` and ``reports`` are by node name. Raises LeaseLost, Unavailable.
         """
+        # After a long gap, we cannot say that a GPU has stayed unused, so start over.
         if abs(now - self._looked_at) > STALE_S:
             self._unused_since = {}
             self._idle = {}
         if not reports or abs(now - self._looked_at) < LOOK_INTERVAL_S:
             return self._idle
+        # Save one sample in each interval of SAMPLE_S.
         is_sample_due = now // SAMPLE_S != self._looked_at // SAMPLE_S
         self._looked_at = now
         reporting = [
@@ -67,6 +69,7 @@ class UsageMeter:
             for parts in parts_by_machine.values()
             for node_id, report in parts
         }
+        # Label each GPU with the job whose ranks run on it, and note since when it has been unused.
         usage = assign_jobs(usage_by_node_id, world)
         self._unused_since = track_unused_gpus(self._unused_since, usage, world, now)
         self._idle = find_idle_gpus(self._unused_since, now)

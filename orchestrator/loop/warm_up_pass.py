@@ -2,6 +2,10 @@
 
 It runs after the jobs' actions have started. Nothing is saved. A new server repeats the warm-ups,
 which takes a moment on a node that is still warm.
+
+A warm-up builds a job's runtime on a node, and leaves a launcher there: an interpreter that has
+imported the job's libraries. Jobs that need the same warm-up form one "workload". A "site" is a
+node with a workload. A "look" is a pass in which this part really runs.
 """
 
 from __future__ import annotations
@@ -109,7 +113,10 @@ class WarmUpPass:
     def _notice_lost_launchers(
         self, free_nodes: Mapping[str, Node], reports: Mapping[str, HealthReport], now: float
     ) -> None:
-        """Mark the warm-ups on nodes that report fewer ready launchers than at the last look."""
+        """Repeat the warm-ups on nodes that report fewer ready launchers than at the last look.
+
+        We have only that count to go by, so all finished warm-ups on such a node count as cold.
+        """
         ready_before = self._ready_launchers
         self._ready_launchers = {}
         for site, warm_up in self._states.items():
@@ -145,6 +152,7 @@ class WarmUpPass:
         for site in list(self._states):
             if site.node_id in free_ids and site.workload in wanted:
                 continue
+            # A warm-up that does not run now has nothing to end.
             if site not in self._calls:
                 del self._states[site]
                 continue
@@ -173,6 +181,7 @@ class WarmUpPass:
     ) -> None:
         """Choose which of the free ``nodes`` to warm for ``jobs``, and start that in threads."""
         requests = list_requests(jobs, world)
+        # The rule also depends on the time. Listing the due sites makes that part of its input.
         due = [site for site, warm_up in self._states.items() if warm_up.due_at <= now]
         rule_input = requests, nodes, due, dict(self._states)
         # The rule chose nothing for the same input last time, so it need not run again.
@@ -189,6 +198,7 @@ class WarmUpPass:
             )
             self._calls[site] = self._submit(partial(self._warm_up, jobs_by_id[job_id], attempt))
             self._states[site] = self._states.get(site, WarmUpState()).start(now)
+            # It chose something, so it must run again next time.
             self._last_rule_input = None
 
     def _warm_up(self, job: Job, attempt: Attempt) -> bool:

@@ -73,13 +73,19 @@ def _with_times(view: GroupView, times: _GroupTimes) -> GroupView:
 def _advance_times(
     last: _GroupTimes | None, view: GroupView, state: AttemptState, now: float
 ) -> _GroupTimes:
-    """Return a group's durations after a new observation. ``last`` is None for the first one."""
+    """Return a group's durations after a new observation. ``last`` is None for the first one.
+
+    - ``in_state_s``: how long its attempt has been in ``state``.
+    - ``absent_s``: how long Ray has confirmed that the group is gone.
+    - ``watched_s``: how long we have observed it without a break.
+    """
     is_absent = view.presence is GroupPresence.ABSENT
     is_unknown = view.presence is GroupPresence.UNKNOWN
     if last is None:
         return _GroupTimes(
             now, state, absent_s=0.0 if is_absent else None, was_presence_unknown=is_unknown
         )
+    # A long gap means that this server was suspended, so only a part of it counts.
     passed_s = min(now - last.at, MAX_COUNTED_GAP_S)
     if state is not last.state:
         in_state_s = 0.0
@@ -110,6 +116,8 @@ class RemoteClock:
         """Return the age of ``reported`` in seconds. ``now``: this machine's clock."""
         if reported is None:
             return None
+        # A value that has changed was fresh a moment ago. From then on, the smallest age that we
+        # have seen is a good estimate of the offset between the clocks.
         if self._last_reported is not None and self._last_reported != reported:
             self._has_changed = True
         self._last_reported = reported

@@ -2,6 +2,10 @@
 
 They only save what a person wants; the reconciler does the work. They need only the database. While
 Ray does not respond, they use what the reconciler saw last. All can raise the store's Unavailable.
+
+A node is a machine, known by its name. Each Ray node on it is a "worker". To cordon a node keeps
+new jobs off it, and to drain it also moves its jobs away. The "breaker" trips when KeepStep has
+cordoned too many nodes by itself, and stops further automatic cordons.
 """
 
 from __future__ import annotations
@@ -169,6 +173,8 @@ class NodeService(ScopedService):
             event = NodeEventRecord(
                 None, now, NodeReason.BREAKER_RESET, reason, self.principal.actor
             )
+            # Cordons from before ``breaker_reset_at`` no longer count, or it would trip again at
+            # once.
             self._save(
                 NodePlan(
                     alarms={"breaker_since": None, "breaker_reset_at": tripped_at}, events=[event]
@@ -192,6 +198,7 @@ class NodeService(ScopedService):
             change = NodeChange(
                 stored.get(view.record.name, view.record), self._clock.now(), self.principal.actor
             )
+            # If the node has a new name, this change also replaces its records under the old ones.
             change.former = find_former_records(stored, ray_nodes or ()).get(view.record.name, ())
             self.principal.audit(target=view.record.name)
             apply_request(change, bool(view.jobs))

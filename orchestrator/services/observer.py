@@ -1,6 +1,9 @@
 """Observes everything that a plan needs: jobs, groups and nodes.
 
 A group that does not respond is unknown, never absent.
+
+A group is the Ray actors of one attempt of a job, and its key is (job id, attempt). Its "view" says
+whether it is present, and holds its report. "Absent" means that Ray confirms that it is gone.
 """
 
 from __future__ import annotations
@@ -73,11 +76,13 @@ class ClusterObserver:
         removed: frozenset[AttemptKey] = frozenset(),
         problems: dict[AttemptKey, str] | None = None,
     ) -> ClusterView:
-        """Return the current state. ``fence``: this server's if it leads, None to only read.
+        """Return all that a plan needs to know, from the database and from Ray.
 
-        ``removed``: groups whose removal is complete. ``problems``: why the removal of others
-        failed. Raises Unavailable if the database does not respond, LeaseLost if a coordinator
-        follows another server.
+        ``fence``: the number of this server's lease if it leads, None to only read. ``removed``:
+        groups whose removal is complete. ``problems``: why the removal of others failed.
+
+        Raises Unavailable if the database does not respond, LeaseLost if a coordinator follows
+        another server.
         """
         jobs, attempts = self._store.open_jobs()
         live_keys = [
@@ -89,6 +94,8 @@ class ClusterObserver:
         # If Ray does not respond, mark the jobs now instead of waiting for more calls.
         is_ray_silent = any(view.problem is not None for view in views.values())
         nodes = None if is_ray_silent else self._observe_nodes()
+        # Complete the views: what Ray has lost of an absent group, reports that ended groups have
+        # left in storage, a check of all reports, and how long each state has lasted.
         views = {
             (job_id, number): self._classify_absence(view, attempts[job_id], nodes)
             for (job_id, number), view in views.items()
@@ -99,7 +106,9 @@ class ClusterObserver:
         orphaned_groups = frozenset[AttemptKey]()
         if nodes is not None:
             orphaned_groups = self._find_orphaned_groups({job.id: job for job in jobs}, attempts)
+        # The active sweeps and studies.
         sets = {job.id: job for job in self._store.sets.open()}
+        # A waiting job must not start if this server cannot decrypt its secrets.
         locked = self._secrets.find_locked_jobs(
             [job for job in jobs if job.state is JobState.PENDING]
         )
@@ -129,6 +138,7 @@ class ClusterObserver:
             views = self._groups.observe(keys, fence) if keys else {}
         except Unavailable as error:
             _log.warning("groups cannot be seen: %s", error)
+            # ClusterGone is proof that Ray has ended, and says for how long we have had it.
             absence = (
                 GroupAbsence(AbsenceKind.RAY, error.seconds)
                 if isinstance(error, ClusterGone)
@@ -151,6 +161,9 @@ class ClusterObserver:
         if nodes is None:
             return GroupView(GroupPresence.UNKNOWN)
         group_node_ids = {place.node_id for place in attempt.nodes}
+        # GROUP: only its actors are gone. RAY: so is the cluster that it ran in, and LOCAL_RAY if
+        # its ranks have certainly ended with that. NODE: a node may only be cut off, and still
+        # train.
         missing = AbsenceKind.GROUP
         if group_node_ids.isdisjoint(node.id for node in nodes):  # a restarted Ray has new ids
             missing = AbsenceKind.RAY if self._ranks_may_outlive_ray else AbsenceKind.LOCAL_RAY
@@ -212,7 +225,8 @@ class ClusterObserver:
         """
         job_id, number = key
         job = jobs.get(job_id)
-        # The group may be newer than ``jobs``. Its attempt was saved first, so read the job again.
+        # The group may have been created after ``jobs`` was read. An attempt is always saved before
+        # its group exists, so a second read of the job settles that.
         if job is None or number > job.attempt:
             try:
                 job = self._store.job(job_id)
@@ -223,6 +237,7 @@ class ClusterObserver:
                     extra={"job": job_id},
                 )
                 return False
+            # ``job`` also finds jobs by name, so compare the id.
             if job is None or job.id != job_id or number > job.attempt:
                 _log.warning("removing group %s.%s, which is not in the database", *key)
                 return True

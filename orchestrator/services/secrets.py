@@ -95,7 +95,8 @@ class JobSecrets:
     def find_locked_jobs(self, jobs: Iterable[Job]) -> dict[str, str]:
         """Return the jobs whose secrets cannot be decrypted, each with the reason.
 
-        Tries each job only once.
+        The server's keys never change, so we try each job only once for each ``revision``, which
+        counts the changes of its spec and secrets.
         """
         cached = self._problems  # another thread may replace it
         waiting = {(job.id, job.turn.revision): job for job in jobs if job.spec.secrets}

@@ -2,7 +2,8 @@
 
 It manages that node's launcher, ranks, logs, snapshots and status pages.
 
-- It refuses orders of a coordinator that has been replaced.
+- It refuses orders of a coordinator that has been replaced. Each new coordinator has a higher
+  number, its ``term``.
 - Orders arrive at ``apply``, which calls the method that is marked as their handler.
 
 ``AgentParts`` lists what it manages. ``GenerationController`` carries out a recovery, and
@@ -117,6 +118,7 @@ class Agent:
     ) -> None:
         """Start the agent. It cannot wait for a call, because it must exit if none ever comes."""
         check_schema(spec)
+        # A new id shows the coordinator that this node's agent has been replaced.
         self.incarnation = uuid.uuid4().hex
         self.leader = LeaderTracker(place.node_id)
         self._tasks = BackgroundTasks()
@@ -144,6 +146,7 @@ class Agent:
         """
         previous_term = self.leader.term
         self.leader.accept(max(term, previous_term))
+        # The coordinator needs to know which snapshots an earlier agent has left on this node.
         await self._generations.survey_earlier_snapshots()
         kept = self.parts.keeper.kept
         return FollowResponse(self.status(), previous_term, kept.state, kept.stamp)
@@ -162,15 +165,17 @@ class Agent:
     ) -> ResponseT:
         """Carry out an order, and return its answer.
 
-        ``state`` is the coordinator's state that led to the order, or only its stamp. We keep it
-        for the next coordinator. Raises StaleLeader if a newer coordinator has taken over.
+        ``state`` is the coordinator's state that led to the order, or only its stamp, which is its
+        version. We keep it for the next coordinator. Raises StaleLeader if a newer coordinator has
+        taken over.
         """
         self.leader.accept(term)
         if state is not None:
             self.parts.keeper.update(state)
-            self._wake_supervisor.set()
+            self._wake_supervisor.set()  # the supervisor writes the state to a file
         handler = getattr(self, _HANDLER_NAMES[type(order)])
         work = handler(order)
+        # These orders answer with the new status, so a waiting ``poll`` need not send it too.
         if isinstance(order, ORDERS_THAT_REPLACE_POLL):
             work = self._changes.answer_instead_of_poll(work)
         answer: ResponseT = await work
@@ -238,7 +243,8 @@ class Agent:
     @_handles(TakeStacks)
     async def take_stacks(self, order: TakeStacks) -> AgentStatus:
         """Take Python stacks of all ranks on this node. They appear in ``stacks`` of the status."""
-        # Ranks run inside such a storage, so an outage of it could explain why they hang.
+        # If the storage is a disk, the ranks' working directory is on it, and an outage could
+        # explain why they hang. So probe it, and let the coordinator wait for the result.
         if self.context.storage.is_local:
             self.context.storage.reading.start(for_verdict=True)
         await self.ranks.evidence.gather(order.asked_at, self.ranks.pids(), self.context.shm)
@@ -280,10 +286,16 @@ class Agent:
 
     @_handles(WriteShare)
     async def write_share(self, order: WriteShare) -> list[NodeShare]:
+        """Write this node's share of a checkpoint, which is the state of its ranks.
+
+        Unless the job skips verification, add the ranks' sketches. A sketch is a sample of the
+        state around the next step, with which a later resume from this checkpoint is compared.
+        """
+
         def is_running() -> bool:
             return self._generations.is_current(order.generation) and not self.context.is_closed
 
-        # So that a restart from this checkpoint leaves no gap in the curves.
+        # Store the metrics too, so that a restart from this checkpoint leaves no gap in the curves.
         self.parts.recorder.flush_soon()
         shares = await self.snapshots.shares.write(order)
         if self.context.spec.restart.verification != "skip":
@@ -338,7 +350,8 @@ class Agent:
     async def read_array_digests(self, order: ReadArrayDigests) -> dict[int, ArrayDigests]:
         """Return the digests of the arrays at ``order.step``, for those ranks that train here.
 
-        If a rank has left none, use those that the last survey sampled from its snapshot.
+        They show in which arrays the ranks' replicas differ. If a rank has written no digests, use
+        those that we sampled from its snapshot when we last listed the snapshots.
         """
         ranks = set(order.ranks) & set(self.context.training_ranks)
         sampled = self.snapshots.survey.samples.arrays
@@ -347,6 +360,7 @@ class Agent:
             arrays = read_array_digests(self.context.shm, rank, order.step)
             if not arrays:
                 arrays = sampled.get((rank, order.step), {})
+            # The script chooses the arrays' paths, so mask any secrets in them.
             digests_by_rank[rank] = {
                 self.context.mask.text(path): value for path, value in arrays.items()
             }
@@ -376,7 +390,8 @@ class Agent:
     @_handles(OpenExec)
     async def open_exec(self, order: OpenExec) -> str:
         """Accept a command of ``keepstep exec``, and return it as text. Raises ValueError."""
-        if self.parts.setup.problem:  # this process may still be root
+        # After a failed setup, this process may still be root, and so would be the command.
+        if self.parts.setup.problem:
             raise ValueError(f"the job cannot run on this node: {self.parts.setup.problem}")
         if os.geteuid() == 0 and not order.exec.by_admin:
             raise ValueError(

@@ -1,8 +1,9 @@
 """Keeps the coordinator's state for its successor.
 
-The newest state wins, in whatever order calls arrive. The file is written atomically; an unreadable
-one is ignored. An isolated job can write to it, and a forged state could lead a coordinator to the
-agents of other jobs. So it is signed there.
+A state's *stamp* is its version: the coordinator's term and a sequence number. The newest state
+wins, in whatever order calls arrive. The file is written atomically; an unreadable one is ignored.
+A job with its own Unix user can write to the file, and a forged state could lead a coordinator to
+the agents of other jobs. So the file of such a job is signed.
 """
 
 from __future__ import annotations
@@ -84,6 +85,7 @@ class StateKeeper:
         """Return the backup in the file, or an empty one if that is missing, damaged or forged."""
         try:
             signed = self._file.read_bytes()
+            # The file begins with the signature. Without a signing key, that is empty.
             signature_size = len(self._sign(b""))
             data = signed[signature_size:]
             if not hmac.compare_digest(signed[:signature_size], self._sign(data)):

@@ -1,9 +1,12 @@
 """The copy holder: an agent without ranks, launcher or secrets.
 
 It keeps the newest snapshots of a job that trains on one other node. It takes new steps until it
-gets ``AdoptActiveNodes``. From then on, it is a leaving node that can also write the final
-checkpoint. It keeps the out-of-memory score of Ray's workers, so the kernel kills it before any
-rank.
+gets ``AdoptActiveNodes``, the order that announces a change of the job's nodes. Then it *seals* its
+copies: they no longer change, so that another node can fetch them. From then on, it is a leaving
+node that can also write the final checkpoint.
+
+It keeps the out-of-memory score of Ray's workers, so the kernel kills it before any rank. When
+memory is short, it *gives way*: it accepts no more steps, and keeps only the newest.
 """
 
 from __future__ import annotations
@@ -68,6 +71,7 @@ class CopyHolder:
         self.version = 1
         self.leader = LeaderTracker(place.node_id)
         self._mark = node_mark(spec.key, place.index, owner)
+        # Become the job's Unix user, if it has one. Our memory limit must hold two steps.
         resources = replace(
             spec.resources, memory_gb=MEMORY_LIMIT_FACTOR * spec.resources.memory_gb
         )
@@ -78,6 +82,7 @@ class CopyHolder:
         self.keeper = StateKeeper(self.shm, isolation.key)
         self._wake_poll = asyncio.Event()
         self._seal_lock = asyncio.Lock()
+        # The newest such order. None until the first one arrives.
         self._adoption: AdoptActiveNodes | None = None
         self._survey = SnapshotSurvey(self.shm, ranks=(), world_size=spec.world_size, generation=-1)
         self._shares = self._make_share_writer()
@@ -89,6 +94,7 @@ class CopyHolder:
             spec.resources.memory_gb * 2**30,
         )
         self.port = PeerServer(address, SnapshotInbox().receive)
+        # A connection from the training node, which shows when that node's agent has ended.
         self._lifeline = LifelineWatch(self.port, notify_from_thread)
         if self._problem is None:
             self.store.serve(self.port)
@@ -108,7 +114,8 @@ class CopyHolder:
         previous_term = self.leader.term
         self.leader.accept(max(term, previous_term))
         state = self.keeper.kept.state
-        # Another node may be fetching the copies that an earlier holder left here, so keep them.
+        # ``needs_copy`` means that the job is to resume from the copies on this node. An earlier
+        # holder may have left them, and another node may be fetching them, so they must not change.
         if state and state.group.membership.needs_copy:
             async with self._seal_lock:
                 await self._seal()
@@ -147,7 +154,8 @@ class CopyHolder:
 
     def status(self) -> AgentStatus:
         """Return the status of a node without ranks: the copies that it holds, and its problems."""
-        # After a cleaning, the folder may be another user's, whose files we must not trust.
+        # If a cleanup script has removed our folder in /dev/shm, another user may have taken its
+        # name. We must not trust that user's files.
         steps = self.store.list_steps() if is_own_folder(self.shm.parent) else []
         return AgentStatus(
             index=self.index,
@@ -167,6 +175,8 @@ class CopyHolder:
             sketches=self._survey.sketches,
             replica_samples=self._survey.samples.digests,
             saving=self._shares.progress,
+            # A wrong hash makes the coordinator send ``AdoptActiveNodes`` before it uses the
+            # copies.
             lineup=self.spec.active_nodes_hash if self._adoption else NO_ACTIVE_NODES_HASH,
             inbox=self.port.address,
             copy=CopyStatus(
@@ -196,6 +206,8 @@ class CopyHolder:
             await self._seal()
             if self._adoption is None or order.stamp > self._adoption.stamp:
                 self._adoption = order
+            # ``lineup`` has the indexes of the active nodes, and ``newcomers`` describes those that
+            # have joined since the group's start. The share writer depends on the active nodes.
             if self._adoption.lineup != self.spec.active_indexes:
                 places = (*self.spec.nodes, *self._adoption.newcomers)
                 by_index = {place.index: place for place in places}
@@ -208,7 +220,8 @@ class CopyHolder:
     async def _write_share(self, order: WriteShare) -> list[NodeShare]:
         """Write the copies as a checkpoint.
 
-        The writer reads slots. Links give the copies those names without taking memory.
+        The share writer reads a rank's snapshot from one of the rank's slots. So we link each copy
+        to the file name of slot 0, which takes no memory.
         """
         for rank in range(self.spec.world_size):
             with contextlib.suppress(OSError):  # then the writer fetches the snapshot
@@ -238,14 +251,15 @@ class CopyHolder:
     async def _answer_job(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Give up the copies if a job on this machine needs more bytes than are free.
 
-        The job waits until we close the connection.
+        The job waits until we close the connection. ``give_way`` still keeps the newest step, so we
+        close the connection only when the coordinator has closed this holder, or at the timeout.
         """
         with contextlib.closing(writer), contextlib.suppress(OSError, EOFError):
             async with asyncio.timeout(2 * WAIT_S):
                 (wanted_bytes,) = REQUEST.unpack(await reader.readexactly(REQUEST.size))
                 if wanted_bytes <= self._count_free_bytes(self.shm.parent):
-                    return  # the job has hit a limit of its own
-                if self.store.shortage is None:
+                    return  # the machine has enough, so the job has hit a limit of its own
+                if self.store.shortage is None:  # we have not given way yet
                     await asyncio.to_thread(self.store.give_way, "a job needs its memory")
                 await self._closed.wait()
 

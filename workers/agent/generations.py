@@ -6,6 +6,9 @@
 4. ``fetch_state`` and ``allow_restore`` complete the state, if the new ranks wait for it.
 
 Orders may repeat or overtake each other, so each step checks whether it still applies.
+
+A *survey* lists the snapshots in the node's memory, and the coordinator chooses the state to
+restore from those lists. A generation is *fenced* once it has a stop order.
 """
 
 from __future__ import annotations
@@ -86,20 +89,24 @@ class GenerationController:
             self.fenced_generation = max(self.fenced_generation, generation)
             if self._ranks.generation > generation:  # a later launch has overtaken this order
                 return
+            # If there is nothing to stop, an earlier agent may still have left files to upload.
             if self.is_stopped:
-                # An earlier agent may have left files.
                 self._parts.files.on_ranks_stopped(generation)
             else:
                 await self._stop_ranks(generation)
 
     async def _stop_ranks(self, generation: int) -> None:
+        """Kill the ranks, begin to copy their last files, and list their snapshots."""
         self._snapshots.stop_transfers()
         self._parts.restore_tester.end()
         self.stuck_pids = await self._ranks.stop(generation)
-        if self._ranks.all_succeeded:  # the job ends, so later warnings would reach no user
+        # The job ends, so finish checking its losses now. A later warning would reach no user.
+        if self._ranks.all_succeeded:
             await asyncio.to_thread(self._parts.recorder.finish_check, self._ranks.generation)
-        # Before the survey makes this node count as stopped.
+        # The survey makes this node count as stopped. Start the copying first, so that the same
+        # status shows that the coordinator has to wait for files.
         self._parts.files.on_ranks_stopped(generation)
+        # A process that has survived the kill could still write to the snapshots.
         if not self.stuck_pids:
             await self._snapshots.take_survey(self._ranks.generation)
         self._context.notify_change()
@@ -119,19 +126,27 @@ class GenerationController:
                 await self._snapshots.take_survey(self._ranks.generation)
 
     async def adopt_active_nodes(self, order: AdoptActiveNodes) -> None:
-        """Take this node's place among the active nodes of the newest order."""
+        """Take this node's place among the active nodes of the newest order.
+
+        The node may get other ranks, so we drop what we have prepared for the old ones, and list
+        the snapshots again. Nothing changes while processes of ranks are left.
+        """
         context = self._context
         if order.stamp > self._adoption.stamp:
             self._adoption = order
-        # Rank 0 may move to another node, which compares its metrics with these.
+        # Store our metrics now. Rank 0 may move to another node, which compares its own with them.
         self._parts.recorder.flush_soon()
         async with self._lock:
+            # ``lineup`` has the indexes of the active nodes, and ``newcomers`` describes those that
+            # have joined since the group's start.
             places = (*context.spec.nodes, *self._adoption.newcomers)
             by_index = {place.index: place for place in places}
             nodes = tuple(by_index[index] for index in self._adoption.lineup)
             if nodes == context.spec.nodes or self._has_processes:
                 return
             self._snapshots.fetch.cancel()
+            # The job has claimed its folder in storage. If the owner file is missing from now on,
+            # the storage is not mounted.
             if order.owns_folder:
                 context.storage.expect_owner()
             await self._snapshots.staging.clear()
@@ -142,7 +157,11 @@ class GenerationController:
             context.notify_change()
 
     async def drop_stale_snapshots(self, order: DropSnapshots) -> None:
-        """Remove the snapshots of the generation ``order.stale`` that its successor has undone."""
+        """Remove the snapshots of the generation ``order.stale`` that its successor has undone.
+
+        These are the steps after the one that the successor restored. The node's *lineage* says
+        which generation its snapshots belong to, so only nodes with the stale lineage act.
+        """
         inheritance = self._snapshots.inheritance
         async with self._lock:
             is_stale = inheritance.lineage and inheritance.lineage.generation == order.stale
@@ -150,14 +169,18 @@ class GenerationController:
                 return
             await asyncio.to_thread(inheritance.drop, self._context.training_ranks, order.successor)
             await self._snapshots.take_survey(self._ranks.generation)
-            # Last, because a status must not show the new lineage with the old survey.
+            # Record the new lineage last: a status must not show it with the old list of snapshots.
             inheritance.record(order.successor)
             self._context.notify_change()
 
     # launch
 
     async def open_rendezvous(self, order: OpenRendezvous) -> tuple[str, int, bool, str]:
-        """Return where ranks meet: host, port, whether we serve a store there, and its secret."""
+        """Return where ranks meet: host, port, whether we serve a store there, and its secret.
+
+        For some frameworks, our launcher serves the rendezvous store. For the others, we only
+        reserve the port at which rank 0 will listen.
+        """
         network = self._parts.network
         network.trust_hosts(order.hosts)  # now, because other nodes may launch before this one
         if self._serves_store:
@@ -178,8 +201,10 @@ class GenerationController:
         )
         if is_outdated or not self._launcher.ready:
             return None
+        # With an object store and no checkpoint to choose, no other node depends on our files. So
+        # answer at once. ``launch`` still prepares them.
         if not self._context.storage.is_local and self._context.spec.restart.resume is None:
-            return ()  # without a shared disk, no other node needs to wait
+            return ()
         return await self._parts.files.prepare(order, LAUNCH_WAIT_S)
 
     async def _can_reach_files(self) -> bool:
@@ -194,7 +219,7 @@ class GenerationController:
         if not await self._wait_for_resources(order.launch):
             return
         async with self._lock:
-            if not self._may_launch(order.launch):
+            if not self._may_launch(order.launch):  # a stop or a launch may have come meanwhile
                 return
             if order.secrets:
                 self._parts.environment.use_secrets(order.secrets)
@@ -207,7 +232,10 @@ class GenerationController:
         )
 
     async def _wait_for_resources(self, order: LaunchOrder) -> bool:
-        """Return whether this node has the job's files, kernels and GPUs."""
+        """Wait for the job's files, its compiled kernels, and the GPU memory of the ended ranks.
+
+        Return whether the ranks may start.
+        """
         if not await self._can_reach_files():
             return False
         if not self._may_launch(order):  # a stop may have come meanwhile
@@ -223,11 +251,13 @@ class GenerationController:
             return False
 
     def _launch_ranks(self, order: LaunchOrder) -> None:
+        """Start the ranks of ``order``. Raises RuntimeError unless the last ones are stopped."""
         if not self.is_stopped:
             previous = f"generation {self._ranks.generation}"
             raise RuntimeError(
                 f"generation {order.generation} cannot start before {previous} is stopped"
             )
+        # Only the job's nodes may connect to the ranks. The order omits them if they are the same.
         self._trusted_hosts = order.hosts or self._trusted_hosts
         self._parts.network.trust_hosts(self._trusted_hosts)
         self._snapshots.prepare_launch(order)
@@ -235,14 +265,17 @@ class GenerationController:
         self.missing_files = None
         self.severed_link = None
 
+        # If the ranks restore a checkpoint, this names its copy in shared memory.
         staged = staged_name(order.restore.url) if order.restore.url else None
         has_rank_zero = 0 in self._context.training_ranks
+        # The node of rank 0 checks whether the loss jumps after a resume. Step 0 turns that off.
         resumed_step = order.restore.step if has_rank_zero else 0
         self._parts.recorder.check.launched(self._context.spec, order.generation, resumed_step)
         self._ranks.launch(order, staged)
 
         self._remove_old_logs(order.generation)
-        # The node of rank 0 serves the rendezvous store.
+        # The node of rank 0 serves the rendezvous store. Open that of the next generation in
+        # advance, so that a recovery need not wait for it.
         if has_rank_zero and self._serves_store:
             loop = asyncio.get_running_loop()
             loop.call_later(NEXT_STORE_DELAY_S, self._open_next_store, order.generation + 1)
@@ -275,6 +308,7 @@ class GenerationController:
         ranks_wait = self._snapshots.fetch.status is not None
         if launch is not None and self.is_current(generation) and ranks_wait:
             self._snapshots.allow_restore(launch)
+            # The ranks have waited for us, so that time must not count toward a hang.
             self._ranks.excuse_silence()
             self._context.notify_change()
 
@@ -293,7 +327,10 @@ class GenerationController:
                     await asyncio.to_thread(self._snapshots.drop_reassigned_state)
 
     async def check_success_files(self) -> None:
-        """Set ``missing_files``, once all ranks have succeeded."""
+        """Once all ranks have succeeded, find out which of the job's ``success.files`` are missing.
+
+        The result goes into ``missing_files``, which is None until then.
+        """
         setup = self._parts.setup
         required = self._context.spec.success.files
         if not required or self.missing_files is not None:
@@ -303,7 +340,7 @@ class GenerationController:
         generation = self._ranks.generation
         missing_files = await asyncio.to_thread(find_missing_files, setup.working_dir, required)
         if missing_files and not await setup.reaches_working_dir():
-            return  # an outage may hide them
-        if self._ranks.generation == generation:
+            return  # an outage of storage may hide the files, so the next call checks again
+        if self._ranks.generation == generation:  # no new ranks have started meanwhile
             self.missing_files = missing_files
             self._context.notify_change()

@@ -1,6 +1,8 @@
 """Uses root's rights once, then gives them up.
 
-This is the first thing that the agent and the coordinator of an isolated job do.
+A job is *isolated* if its project runs as a Unix user of its own. Switching to that user is the
+first thing that the agent and the coordinator of such a job do. ``mark`` is the name of an agent's
+folders and processes on its node. It is None in a coordinator.
 """
 
 from __future__ import annotations
@@ -68,6 +70,7 @@ def isolate_process(spec: GroupSpec, mark: str | None = None) -> IsolationResult
     ``mark`` is an agent's ``node_mark``. A coordinator has none.
     """
     user = spec.unix_user
+    # An ``optional`` user applies only on nodes where Ray runs as root.
     if user is None or (user.optional and os.geteuid() != 0):
         return _keep_user(mark)
     is_transient = False
@@ -77,7 +80,8 @@ def isolate_process(spec: GroupSpec, mark: str | None = None) -> IsolationResult
         problem = f"the job's project runs as a Unix user, but {error}"
     except OSError as error:
         problem = f"cannot run as the Unix user {user.name}: {error}"
-        # A wrong setup already shows in the coordinator of a new job, so later errors may pass.
+        # A wrong setup shows at once, in the coordinator of a new job. Any other error may be an
+        # outage or a fault of this node, so the job deserves another attempt.
         is_new_coordinator = mark is None and spec.first_generation <= 0
         is_transient = not (is_new_coordinator and error.errno in SETUP_ERRNOS)
         if os.geteuid() == 0:
@@ -85,9 +89,11 @@ def isolate_process(spec: GroupSpec, mark: str | None = None) -> IsolationResult
                 ". Root must be able to write in the storage. "
                 "In a container, project_uids must be among its ids"
             )
+    # The job will not run, but this process may still open paths that the job has chosen.
     if os.geteuid() == 0:
         with contextlib.suppress(OSError, UserSwitchError):
-            switch_user(make_nobody())  # even a refused job has paths that this process would open
+            switch_user(make_nobody())
+    # With a random signing key, no state that the job has planted is valid.
     return IsolationResult(problem, key=os.urandom(32), is_transient=is_transient)
 
 
@@ -106,9 +112,15 @@ def _keep_user(mark: str | None) -> IsolationResult:
 
 
 def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> IsolationResult:
-    """Prepare the user's folders and limits, then switch. Raises UserSwitchError, OSError."""
-    has_tls = _switch_to_client_certificate()  # first, because a refused process gives up root too
-    if user.refusal is not None:
+    """As root, prepare the user's folders and limits. Then switch, and check the user's rights.
+
+    The user is either an account of the machine, or only a uid that KeepStep has assigned. Only in
+    the second case do we provide a ``home`` and the groups of the GPUs. Raises UserSwitchError,
+    OSError.
+    """
+    # This comes before any refusal, because a refused process gives up root too.
+    has_tls = _switch_to_client_certificate()
+    if user.refusal is not None:  # the server has no user for this project
         raise UserSwitchError(user.refusal)
     check_ray(user.name)
     if not has_tls:
@@ -118,7 +130,7 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
         )
     cache_of_root = cache.cache_root()
     with contextlib.suppress(OSError):  # most jobs need no cache
-        # Or a job could come first, and own the folder above all caches.
+        # Create the folder above all caches as root. Otherwise a job could create it, and own it.
         cache_of_root.parent.mkdir(parents=True, exist_ok=True)
     home = None
     if user.uid is None:  # the account exists on the machine
@@ -126,13 +138,16 @@ def _become_user(user: UnixUser, spec: GroupSpec, mark: str | None) -> Isolation
     else:
         home = _choose_folder_beside_cache(f"-home.{user.uid}")
         account = make_account(user.name, user.uid, home)
-        # Even a coordinator or a refused agent runs the programs that the logins there name.
+        # No other user may own the home. Cloud credentials in it can name programs, and even a
+        # coordinator or a refused agent would run those.
         _hold_folder(home, account)
+    # This key signs files that the job must not forge. Only root can read Ray's token.
     key = derive_key(read_token(), mark or spec.key)
     _hand_over_with_retries(user, spec, account)
     cgroups = None
     warning = None
     if mark:  # only an agent runs ranks, so a coordinator needs no folders or limits
+        # Leave a record that the job cannot delete, so that the cleanup finds its leftovers.
         record_group(mark)
         _prepare_local_folders(account, home, spec)
         try:
@@ -195,6 +210,7 @@ def _hand_over_with_retries(user: UnixUser, spec: GroupSpec, account: pwd.struct
 def _hand_over_storage(user: UnixUser, spec: GroupSpec, account: pwd.struct_passwd) -> None:
     if user.gets_folder:
         hand_over_folder(Path(spec.storage_url), account)
+    # These belong to earlier jobs of the project that this job reads.
     for folder in map(Path, user.earlier_folders):
         if folder.exists():
             hand_over_folder(folder, account)
@@ -205,6 +221,7 @@ def _check_rights(cache_of_root: Path, job_folder: Path | None) -> None:
 
     Raises OSError in an outage.
     """
+    # The user must be able to read Python and KeepStep, but not to change what root runs.
     for folder in CODE_FOLDERS:
         _require_access(folder, MOVE_CODE)
         if os.access(folder, os.W_OK):  # even with the sticky bit
@@ -213,6 +230,7 @@ def _check_rights(cache_of_root: Path, job_folder: Path | None) -> None:
                 "ask an admin to let only root write to Python and its packages"
             )
         _forbid_replacing_in(folder)
+    # Nor may the user replace root's cache, or root's folders in /dev/shm and /tmp.
     for folder in (cache_of_root, SHM, TMP, LINKS):
         _forbid_replacing_in(folder.parent)
     if job_folder:
@@ -229,6 +247,7 @@ def _forbid_replacing_in(folder: Path) -> None:
         info = place.stat()
         is_owner = info.st_uid == os.getuid()
         is_sticky = info.st_mode & stat.S_ISVTX
+        # The sticky bit protects the entries of others, but not from the folder's owner.
         if is_owner or (os.access(place, os.W_OK) and not is_sticky):
             remedy = (
                 "ask an admin to make root its owner, and to run `chmod go-w` on it. "
@@ -265,9 +284,10 @@ def _choose_folder_beside_cache(suffix: str) -> Path:
 
 
 def _prepare_local_folders(account: pwd.struct_passwd, home: Path | None, spec: GroupSpec) -> None:
-    """As root, choose the user's cache, and create its folders on this node.
+    """As root, choose the user's cache, and create the user's folders on this node.
 
-    We create those that the user could not create, and those that another user could create first.
+    If only root can write to a folder's parent, the user could not create the folder, so we hand
+    it over. If all users can write there, another user could create it first, so we claim it.
     """
     user_cache = _choose_folder_beside_cache(f".{account.pw_uid}")
     os.environ[cache.ROOT] = str(user_cache)
@@ -277,9 +297,9 @@ def _prepare_local_folders(account: pwd.struct_passwd, home: Path | None, spec: 
             hand_over_folder(folder, account)
     roots = [SHM, TMP]
     if local_path(spec.storage_url) is None:
-        roots.append(USERS_TMP)
+        roots.append(USERS_TMP)  # with an object store, the working directory is there
     if spec.inputs:
-        roots.append(LINKS)
+        roots.append(LINKS)  # for the links to the inputs
     for root in roots:
         _hold_folder(folder_of_user(root, account.pw_uid), account)
     with contextlib.suppress(OSError):  # most jobs can do without, and the others report it

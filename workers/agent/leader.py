@@ -44,6 +44,7 @@ class LeaderTracker:
     def __init__(self, node_id: str) -> None:
         self.term = 0
         self._node_id = node_id
+        # The first clock counts the time that the machine was suspended, and the second does not.
         self._last_contact = seconds_since_boot()
         self._last_contact_awake = time.monotonic()
         self._raylet_pid = find_raylet()
@@ -65,6 +66,8 @@ class LeaderTracker:
             await asyncio.sleep(CHECK_INTERVAL_S)
             if _has_ended(self._raylet_pid):
                 return
+            # If Ray confirms that this node is alive, we wait long for the next coordinator. If the
+            # node is cut off, we give up much sooner.
             leaderless_s = time.monotonic() - self._last_contact_awake
             if leaderless_s > LEADERLESS_S or await self._is_cut_off():
                 return
@@ -78,7 +81,11 @@ class LeaderTracker:
         return seconds_since_boot() - self._last_contact
 
     async def _is_cut_off(self) -> bool:
-        """Return whether the leader is silent, and Ray does not confirm that this node is alive."""
+        """Return whether the leader is silent, and Ray does not confirm that this node is alive.
+
+        We ask Ray several times, because it may be slow just then. The leader may call meanwhile,
+        so we check its silence before each try and at the end.
+        """
         # Imported late, because it imports Ray.
         from workers.agent.address import NodeGone, find_node_address
 
@@ -97,6 +104,7 @@ class LeaderTracker:
                     "is alive: %r",
                     error,
                 )
+            # Pause after a confirmation too, because our caller would soon ask Ray again.
             await asyncio.sleep(RAY_PAUSE_S)
             if confirmed:
                 return False

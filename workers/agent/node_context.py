@@ -68,6 +68,7 @@ class NodeNotes:
 
     def __init__(self) -> None:
         self._notes: list[RankNote] = []
+        # How many notes there were at each of the last launches.
         self._counts_at_launch = deque([0], maxlen=NOTED_LAUNCHES)
 
     def __iter__(self) -> Iterator[RankNote]:

@@ -67,12 +67,14 @@ class NodeSetup:
                 await self._prepare_once()
                 return
             except Exception as error:  # storage libraries raise many types
-                if isinstance(error, UnusableJob) or pause_s is None:  # None marks the last try
+                # Give up if the job itself is at fault, or after the last try, which has no pause.
+                if isinstance(error, UnusableJob) or pause_s is None:
                     self._record_failure(error)
                     return
             await asyncio.sleep(pause_s)
 
     async def _prepare_once(self) -> None:
+        """Unpack the job's code, build its runtime, and start the first launcher."""
         spec = self._context.spec
         self._folders.create()
         working_dir = await run_in_thread(
@@ -82,10 +84,14 @@ class NodeSetup:
             spec.bundle_url,
             spec.outputs.values(),
         )
+        # A job without a runtime of its own and without inputs just uses the node's Python.
         runtime = await self._build_runtime(working_dir) if spec.prepares else NODE_RUNTIME
+        # A warm launcher has already imported the framework, and our launcher is forked from it.
         warm = warm_launcher_for(self._context.spec, runtime, self._cgroups)
         self._launcher.use_runtime(runtime, warm)
-        self._folders.create()  # again, because the build may have taken long
+        # A cleaner of /tmp may have removed the folders during a long build. From now on, we hold
+        # them against that.
+        self._folders.create()
         self._folders.hold()
         self._launcher.start(working_dir)
         self.working_dir = working_dir
@@ -122,6 +128,7 @@ class NodeSetup:
             return
         if self._launcher.is_alive or self._launcher.problem:
             return
+        # The agent may close while we wait for storage, so check that again.
         if not await self.reaches_working_dir() or self._context.is_closed:
             return
         try:

@@ -80,7 +80,11 @@ class AgentParts:
     port: PeerServer
 
     async def close(self, keep_snapshots: bool) -> list[int]:
-        """Close all parts, and return the pids that did not end. It is safe to repeat."""
+        """Close all parts, and return the pids that did not end. It is safe to repeat.
+
+        First we end all processes and work, and remove the node's folders. Then each ``settle``
+        waits a few seconds for storage to accept the last logs and metrics.
+        """
         for close_part in (
             self.context.close,
             self.network.close,
@@ -99,7 +103,7 @@ class AgentParts:
         ):
             close_part()
         survivors = self.launcher.survivors
-        # Before we wait for storage, because this process may be killed at any moment.
+        # Remove the folders before we wait for storage: this process may be killed at any moment.
         node_key = f"{self.context.spec.key}.{self.context.index}"
         await asyncio.to_thread(remove_folders, node_key, keep_snapshots)
         await asyncio.to_thread(self.ranks.settle)
@@ -117,15 +121,24 @@ def open_parts(
     owner: str,
     notify_change: Callable[[], None],
 ) -> AgentParts:
-    """Take over this node for a job. ``Agent`` explains the arguments."""
+    """Take over this node for a job, and build all parts of its agent.
+
+    ``address``: the node's address in Ray.
+    ``adopts``: this process runs only the agent, so it may end all orphans below it.
+    ``owner``: the KeepStep installation that runs the group.
+    ``notify_change``: tells the coordinator that the node's status has changed.
+    """
     loop = asyncio.get_running_loop()
     notify_from_thread = functools.partial(loop.call_soon_threadsafe, notify_change)
     addresses = list_source_addresses(address)
+    # The mark names the node's folders, and is in the environment of all the job's processes.
     mark = node_mark(spec.key, place.index, owner)
 
-    # Become the job's Unix user. The node's folders depend on it.
+    # Undo Ray's out-of-memory score and priority for its workers, which ranks would inherit.
     if adopts:
         copy_parent_settings()
+
+    # Become the job's Unix user. The node's folders depend on it.
     isolation = isolate_process(spec, mark)
     context = _make_context(spec, place.index, mark, notify_change)
     if isolation.warning:
@@ -134,10 +147,13 @@ def open_parts(
     # End the processes of an earlier agent, and take over its state.
     end_group(f"{spec.key}.{place.index}")
     inheritance = SnapshotInheritance(context.shm, place.name)
+    # Only an active node inherits the snapshots of a lost attempt.
     may_inherit = place.index in spec.positions and not isolation.problem
     inherited = inheritance.take_over(spec) if may_inherit else None
     clear_staged(context.shm)
     keeper = StateKeeper(context.shm, isolation.key)
+    # The active nodes may have changed since ``spec`` was made. If so, the earlier agent has left
+    # the newer list in the keeper's file.
     context.adopt_active_nodes(keeper.kept.nodes or spec.nodes)
     keeper.adopt(context.spec.nodes)
 
@@ -193,7 +209,9 @@ def _make_context(
     spec: GroupSpec, index: int, mark: str, notify_change: Callable[[], None]
 ) -> NodeContext:
     tmp = temporary_folder(mark)
-    # With a Unix user, the engine of a warm container would die with the attempt's cgroup.
+    # A warm container outlives the attempt, so its temporary files need a folder that does too. A
+    # job with a Unix user, whose ``user_folder`` differs, gets no warm container: the container's
+    # engine would die with the attempt's cgroup.
     if spec.warm and spec.in_container and user_folder(SHM) == SHM:
         tmp = container_temporary_folder(mark)
     home = job_home(spec.storage_url, spec.job_id)

@@ -66,6 +66,7 @@ def collect_status(
     ranks = parts.ranks
     snapshots = parts.snapshots
     survey = snapshots.survey
+    # This means that all ranks have ended, and the ``survey`` has listed their snapshots.
     stopped = generations.is_stopped
     if ranks.living:
         read_progress(parts)
@@ -81,6 +82,8 @@ def collect_status(
         generation=ranks.generation,
         stopped=stopped,
         ranks=snapshots.redundancy.reports(),
+        # Some fields keep older names, which the last release knows. ``holdings`` are the snapshots
+        # of our ranks, ``lineup`` stands for the active nodes, and ``inbox`` is our peer address.
         holdings=survey.own_snapshots,
         staged=dict(snapshots.staging.problem_by_url),
         pinned=dict(survey.pinned),

@@ -47,6 +47,7 @@ class StorageProbe:
 
         ``for_verdict``: the coordinator must wait for the outcome before it blames a rank.
         """
+        # In a known outage, the coordinator already has its answer.
         if for_verdict and self.problem is None:
             self.is_awaited = True
         if self._task is None or self._task.done():
@@ -72,6 +73,7 @@ class StorageProbe:
         begun = time.monotonic()
         while True:
             problem = await self._try_once()
+            # If the coordinator waits for this try, tell it even if the result is the same.
             if self.is_awaited or problem != self.problem:
                 self.problem = problem
                 self.is_awaited = False
@@ -79,6 +81,7 @@ class StorageProbe:
             self._answered.set()
             if problem is None:
                 return
+            # The pauses grow with the length of the outage.
             await asyncio.sleep(storage_backoff_s(time.monotonic() - begun))
 
     async def _try_once(self) -> str | None:

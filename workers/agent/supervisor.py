@@ -55,6 +55,7 @@ class AgentSupervisor:
         tasks.start(self._exit_without_leader())
         tasks.start(self._parts.kernels.store_until_closed())
         tasks.start(self._watch_folders())
+        # With these strategies, each rank opens its own port for the others.
         if find_strategy(spec.framework, spec.strategy).peer_variables:
             tasks.start(self._watch_ports())
         if spec.resources.nodes > 1:
@@ -101,6 +102,7 @@ class AgentSupervisor:
         links = self._parts.network.links
         while not self._context.is_closed:
             await asyncio.sleep(PROBE_S)
+            # Ranks that have called ``run.restore`` take snapshots, so a restart loses little.
             has_restored = any(report.restored_at for report in self._ranks.reports())
             links.probe(restart_is_cheap=has_restored)
             broken = links.list_broken()
@@ -116,22 +118,26 @@ class AgentSupervisor:
         folders = self._parts.folders
         was_cleaned = False
         while not self._context.is_closed:
+            # While the agents agree on snapshots in rounds, the files for that must exist too.
             rounds = self._parts.snapshots.redundancy.rounds
             round_files = rounds.list_files() if rounds else ()
             cleaned_folder = folders.find_cleaned(*round_files)
             if cleaned_folder and was_cleaned:
-                # The next look tries again. SavingOverdue reports a lasting failure.
+                # If the repair fails, the next check tries again. If it keeps failing, the user
+                # gets the event SavingOverdue.
                 with contextlib.suppress(OSError):
                     await self._repair_folders(cleaned_folder)
             was_cleaned = cleaned_folder is not None
+            # Once a folder is gone, another user could take its name and plant files for the ranks.
             if self._parts.launcher.is_alive:
                 await folders.guard_roots()
             await asyncio.sleep(FOLDER_POLL_S)
 
     async def _repair_folders(self, cleaned: Path) -> None:
+        """Write the agent's own files again, and reconnect the ranks to the new folders."""
         snapshots = self._parts.snapshots
         self._parts.network.recreate_files()
-        self._parts.keeper.forget_file()
+        self._parts.keeper.forget_file()  # so that the coordinator's state is written again
         snapshots.inheritance.record(snapshots.inheritance.lineage)
         if snapshots.redundancy.rounds:
             snapshots.redundancy.rounds.recreate_files()
@@ -154,6 +160,8 @@ class AgentSupervisor:
         await self._leader.wait_until_lost()
         if self._context.is_closed:
             return
+        # There is a lineage once ranks have restored here. The next attempt may inherit their
+        # state.
         has_snapshots = self._parts.snapshots.inheritance.lineage is not None
         try:
             await self._parts.close(keep_snapshots=has_snapshots)

@@ -67,12 +67,15 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
     check_schema(spec)
     if max(psutil.virtual_memory().percent, cgroup_percent()) >= AMPLE_MEMORY_PERCENT:
         raise CannotPrepare(f"over {AMPLE_MEMORY_PERCENT} % of its memory is in use")
+    # Undo Ray's out-of-memory score and priority for its workers, as an agent does.
     copy_parent_settings()
+    # Start the process that cleans up after us while we still have root's rights.
     sweep_at_exit(spec.key)
     if spec.unix_user and spec.unix_user.gets_folder:
-        # As an agent does, because ranks inherit it from the warm launcher.
+        # Set the umask as an agent does, because ranks inherit it from the warm launcher.
         choose_umask(Path(spec.storage_url))
-    # A warm-up must not touch the job's folders, and needs neither its inputs nor its parent.
+    # Become the job's Unix user, without touching the job's folders in storage. A warm-up needs
+    # neither the job's inputs, nor the job that it retries.
     user = spec.unix_user
     if user:
         user = replace(user, gets_folder=False, earlier_folders=())
@@ -83,6 +86,7 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
     _show_first_gpus(spec.resources.gpus_per_node)
     make_folders(mark)
     tmp = temporary_folder(mark)
+    # From here on, a temporary copy stands in for the job's folder.
     home = tmp / "job"
     _copy_job(spec, home)
     spec = replace(spec, storage_url=str(home))
@@ -96,7 +100,7 @@ async def _warm_up(spec: GroupSpec, secrets: Secrets, mark: str) -> None:
     )
     runtime = prepare_node(preparation, is_first=False)
     warm = warm_launcher_for(spec, runtime, isolation.cgroups)
-    if warm is None:
+    if warm is None:  # the job starts cold, so its runtime in the cache is all that helps
         return
     # The start of a launcher leaves a warm one behind, which is what stays on the node.
     launcher = LauncherClient(context, environment)
@@ -129,9 +133,11 @@ def _copy_job(spec: GroupSpec, home: Path) -> None:
     from workers.preparation import image_pull, lock, resolver
 
     folder = local_path(spec.storage_url)
+    # If another user has made the job's folder, that user could choose the packages.
     ownership_problem = explain_planted(folder) if folder else None
     if ownership_problem:
         raise CannotPrepare(ownership_problem)
+    # The lock has the exact versions of the packages, and the pin has the exact image.
     names = [lock.NAME]
     if spec.in_container:
         names.append(image_pull.PIN)

@@ -4,6 +4,10 @@
   damaged or something else is wrong.
 - A staged folder gets its final name only after all bytes are verified.
 - To remove a checkpoint, we delete its manifest first.
+
+Frozen files hold arrays that never change. A job's checkpoints share them, in a folder beside their
+own. A rollback abandons the checkpoints after its last good step. Retention is the removal of old
+checkpoints, and a pin protects one from it.
 """
 
 from __future__ import annotations
@@ -139,6 +143,7 @@ def list_checkpoints(
                     record=record,
                 )
             )
+        # The manifest is missing, damaged or unsuited.
         except StateError as error:
             problem = classify_read_error(error)
             has_manifest = folder.size(MANIFEST) is not None
@@ -147,6 +152,7 @@ def list_checkpoints(
                     folder.url, *step_attempt_generation, problem, has_manifest=has_manifest
                 )
             )
+        # Storage cannot read it now, so assume that the manifest exists.
         except OSError as error:
             storage_error = error
             problem = classify_read_error(error)
@@ -206,6 +212,8 @@ def _flag_abandoned(
     pending_marks = sorted(marks)  # the newest generation is last
     refs = []
     lowest_good_step = math.inf  # among the marks that apply to ``ref``
+    # A mark applies to its generation and all earlier ones. So once it applies, it does for the
+    # rest.
     for ref in newest_first:
         while pending_marks:
             mark = pending_marks[-1]
@@ -387,6 +395,7 @@ def stage_checkpoint(
         check_ranks(manifest, world_size)
         contents = open_contents(folder, manifest)
         old_ranks = assign_old_ranks(ranks, world_size, manifest.world_size)
+        # The share is the replicated state, and that of the old ranks that fall to this node.
         needed_bytes = round(MARGIN * size_of_share(contents, old_ranks))
         free_bytes = reclaim_memory(shm, needed_bytes)
         if needed_bytes > free_bytes:
@@ -466,9 +475,9 @@ def remove_checkpoint(url: str) -> bool:
     folder = open_folder(url)
     if folder.size(PINNED) is not None:
         return False
-    # This and ``pin_checkpoint`` each write their file and then look for the other's, so at most
-    # one of them succeeds.
-    # A full disk must not prevent the removal. A pin could not be written there either.
+    # A pin may be written right now. This function and ``pin_checkpoint`` each write their file and
+    # then look for the other's, so at most one of them succeeds. That is why PINNED is checked
+    # twice. If the disk is full, go on without the file: a pin could not be written there either.
     with suppress(OSError, StateError):
         folder.write(REMOVING, [], make_folder=False)
     if folder.size(PINNED) is not None:
@@ -488,11 +497,12 @@ def pin_checkpoint(url: str) -> bool:
         return False
     with suppress(FileNotFoundError):
         folder.write(PINNED, [], make_folder=False)
-    # ``remove_checkpoint`` writes REMOVING and then looks for PINNED. We do the reverse, so at most
-    # one of the two succeeds.
+    # Retention may be removing the checkpoint right now. ``remove_checkpoint`` writes REMOVING and
+    # then looks for PINNED. We do the reverse, so at most one of the two succeeds.
     if folder.size(REMOVING) is not None:
         return False  # our file stays, because another request may have pinned it in time
-    if folder.size(MANIFEST) is None:  # retention was deleting it at the same time
+    # Retention has deleted it since our first check, so remove what our write has left.
+    if folder.size(MANIFEST) is None:
         folder.remove_all()
         return False
     return True

@@ -4,6 +4,8 @@ A damaged one ruins all checkpoints that need it. So each generation reads it on
 after that, every check reads the next slice. A note beside the file says how far the checks have
 come. Damage removes the note, so the next writer reads all, and writes the file again. It keeps its
 name, which repairs the older checkpoints too.
+
+Frozen arrays are those that training does not change. A generation is one start of all ranks.
 """
 
 from __future__ import annotations
@@ -51,6 +53,7 @@ class FrozenFiles:
         slice_number = self._read_next_slice_number(file)
         data_bytes = file.bytes - file.index_bytes
         block_count = (data_bytes + BLOCK - 1) // BLOCK
+        # There is no note from this generation, so check all blocks.
         if slice_number is None:
             first_block = 0
             end_block = block_count
@@ -159,7 +162,7 @@ def _list_needed_files(root: LocalFolder | RemoteFolder) -> set[str] | None:
             data = read_small_file(root.child(name), MANIFEST, LARGEST_MANIFEST)
             needed.update(file.name for file in parse_manifest(data).files)
         except (FileNotFoundError, StateError):
-            # This checkpoint is in progress, damaged, or from a newer KeepStep. Retention will
-            # remove it in time.
+            # This checkpoint is in progress, damaged, or from a newer KeepStep, so it may need any
+            # file. Retention will remove it in time.
             return None
     return needed

@@ -115,6 +115,7 @@ def _build_manifest(matches: Iterable[re.Match[bytes]]) -> CheckpointManifest:
     fields: dict[str, Any] = {}
     files = []
     for match in matches:
+        # A match is either a file's entry or a top-level field.
         if match["field"] is None:
             files.append(
                 FileEntry(match["name"].decode(), int(match["bytes"]), match["xxh3"].decode())

@@ -4,6 +4,9 @@ that it was made from.
 The files stream by, so this needs one block of memory, however large they are.
 
 We don't run the user's script for this, because it would write its files and logs twice.
+
+A rank's state has two parts: SHARED is equal on all ranks, and OWN is rank-local. A slot is the
+file in shared memory that holds a snapshot, and a tree describes a part's structure.
 """
 
 from __future__ import annotations
@@ -64,6 +67,7 @@ def try_restoring_share(
     # The replicated part is equal on all ranks, so the first one stands for all.
     parts = [(rank, SectionKind.SHARED) for rank in ranks[:1]]
     parts += [(rank, SectionKind.OWN) for rank in ranks]
+    # If a snapshot is unusable, the block ends early, and the check below takes over.
     with suppress(UnusableSnapshot), open_pinned(shm, ranks, step) as slots:
         for rank, part in parts:
             _compare_with_snapshot(contents, rank, part, slots, abandoned)
@@ -117,7 +121,9 @@ def _compare_with_snapshot(
         slot = part_by_path[path].slot
         # ``startswith`` compares without a copy.
         if not block.startswith(slot.arrays[path][offset : offset + end - start], start):
-            # Reading the pieces raises UnusableSnapshot if the snapshot is the damaged one.
+            # The bytes differ, but the snapshot may be the damaged side. Reading its pieces
+            # verifies them, and raises UnusableSnapshot then. A tied array is stored under the path
+            # of the one that it shares memory with.
             for _ in part_by_path[path].pieces(slot.tied.get(path, path)):
                 pass
             raise build_error(path)
@@ -136,6 +142,8 @@ def _stream_array_pieces(
             for path, extent in arrays.items()
             if extent.file == file
         ]
+        # A span is an array's range in the file. It moves to ``spans_in_block`` while the blocks
+        # overlap it.
         upcoming_spans = deque(sorted(spans))
         spans_in_block: list[_ArraySpan] = []
         block_start = 0

@@ -37,6 +37,7 @@ def store_sketches(shm: Path, url: str, step: int, ranks: Sequence[int], stored_
     if folder.size(rank_file(ranks[0])) is None:
         raise FileNotFoundError(f"{url} was removed")
     packed = [sketch.pack() if sketch else b"" for sketch in sketches]
+    # The file has each rank's sketch in turn, after its size. A rank without one gets the size 0.
     folder.write(
         f"{PREFIX}{ranks[0]}", [_SIZE.pack(len(data)) + data for data in packed], make_folder=False
     )

@@ -1,8 +1,9 @@
 """Copies a node's share of a checkpoint into a folder of shared memory, in the format of slots.
 
-So ranks and peers need only that format. The folder has the shared part in one file, and a file
-with the own part of each rank in the share. An image is a header that says where the arrays are,
-then the data of the checkpoint's files as it is.
+A slot is the file that normally holds a rank's snapshot, so ranks and peers need to read only that
+format. The folder has one file with the shared part, which is equal on all ranks, and one with the
+own part of each rank in the share. The old ranks are those that saved the checkpoint. An image is a
+header that says where the arrays are, then the data of the checkpoint's files as it is.
 """
 
 from __future__ import annotations
@@ -67,6 +68,7 @@ def write_staged(
     for rank, part in _list_parts(old_ranks):
         tree = contents.tree(rank, part)
         checksums = RunningChecksums()
+        # A running rank has several slots, but a staged one needs only the first.
         path = folder / SHARED_FILE if part is SectionKind.SHARED else slot_path(folder, rank, 0)
         with open(path, "wb") as out:
             out.seek(HEADER)  # the header comes last, because it needs the sizes
@@ -76,13 +78,17 @@ def write_staged(
                 checksums.add(chunk)
                 out.write(chunk)
             image_bytes = out.tell() - HEADER
-            # A slot stores scalars apart from its skeleton, but a checkpoint's skeleton includes
-            # them. So store that as scalar 0 of a skeleton that only refers to it.
+            # A skeleton is the state's structure. In a slot, it has placeholders: the reader
+            # replaces {"v": 0} with entry 0 of "scalars". A checkpoint's skeleton has its scalars
+            # filled in already. So we store all of it as entry 0, behind a single placeholder.
             description = {"skeleton": {"v": 0}, "scalars": [tree.skeleton], "leaves": tree.leaves}
             text = checksums.sums() + json.dumps(description).encode()
             out.write(text)
+            # Start from an empty header, and fill in the sizes of the one part that this file has.
             header = replace(NOTHING, rank=rank, world_size=manifest.world_size, step=manifest.step)
             checksum = xxhash.xxh3_64_intdigest(text)
+            # Only a COMPLETE slot counts as having a shared part, so that file gets this state,
+            # although it has no own part.
             if part is SectionKind.SHARED:
                 header = replace(
                     header,

@@ -2,6 +2,9 @@
 for retention.
 
 All functions raise StateError and OSError.
+
+To verify a resume, the ranks restore a base checkpoint, which holds a slightly older step, and
+repeat a step. They compare the result with its sketches, the summaries from the original run.
 """
 
 from __future__ import annotations

@@ -4,6 +4,11 @@ coordinator commits the manifest.
 We never overwrite a checkpoint, and write the manifest last. If the shares disagree, we commit
 nothing. Frozen arrays go into files of their own, unless storage has them already: see
 ``frozen_files``.
+
+A snapshot lies in a slot in shared memory, and has two parts. The shared part is the rank's portion
+of the replica, the state that is equal on all ranks. The own part is rank-local. A tree describes a
+part's structure. Frozen arrays never change, and a tied array shares its memory with another one. A
+stage is one of several trainings in a job.
 """
 
 from __future__ import annotations
@@ -143,18 +148,24 @@ def write_share(
         # Arrays that share their memory with another one, which alone is stored.
         tied = {path: first for part in shared_parts for path, first in part.slot.tied.items()}
         _check_equal_trees(shared_parts, ranks, step)
+        # The own parts list the frozen arrays of both parts.
         frozen_paths = {path for part in own_parts for path in part.slot.frozen}
         files = _plan_shared_files(shared_parts, tied, frozen_paths, node_index, node_count)
         files += [_plan_rank_file(rank, part) for rank, part in zip(ranks, own_parts, strict=True)]
         entries = _write_files(folder, FrozenFiles(folder.url), files, node_index, progress)
+        # The commit adds these up to decide whether NaN has ruined the checkpoint.
         total_nan_bytes = sum(file.nan_bytes() for file in files)
         own_trees = [part.slot.tree for part in own_parts]
+        # With this checksum, the commit can tell whether the nodes' replicas differ.
         replica_xxh3 = xxhash.xxh3_64_hexdigest(b"".join(part.slot.sums for part in shared_parts))
     # The commit checks that all nodes describe the replicated state alike.
     description = json.dumps([vars(shared_tree), sorted(tied.items())])
     description_xxh3 = xxhash.xxh3_64_hexdigest(description.encode())
+    # If the ranks have digests of this step, the coordinator compares the replicas by those
+    # instead.
     has_digests = all(_has_digest(shm, rank, generation, step) for rank in ranks)
-    # If a rank has saved its whole replica in any stage, the checkpoint needs the newest format.
+    # If the replicas differ, each rank saves its whole one in its own part, under the key REPLICA.
+    # That needs the newest format, in whichever stage it happened.
     has_separate_replicas = any(REPLICA in json.dumps(tree.skeleton) for tree in own_trees)
     return NodeShare(
         node_index,
@@ -294,6 +305,7 @@ def commit_checkpoint(
         format=max(share.format for share in shares),
     )
     data = encode_manifest(manifest)
+    # Check as late as possible that no later attempt or generation has taken over the folder.
     check_ownership(storage_url, FolderOwner(job_id, attempt, generation))
     if not wanted():
         raise WriteAbandonedError(
@@ -401,6 +413,8 @@ def _write_files(
             for entry in _write_planned_file(folder, frozen_files, file, node_index, meter)
         ]
 
+    # Each file gets a thread, but only MOST_THREADS write at once. Once one sets ``meter.failure``,
+    # the others raise at their next report of progress.
     writer_limit = threading.Semaphore(MOST_THREADS)
 
     def write(file: _PlannedFile) -> list[FileEntry]:
@@ -425,13 +439,16 @@ def _write_planned_file(
     node_index: int,
     meter: _ProgressMeter,
 ) -> list[FileEntry]:
-    """Write a file, and then its frozen file unless storage has a valid one.
+    """Write a file, and then the file with its frozen arrays, unless storage has a valid one.
 
-    ``remove_unneeded`` relies on this order. Returns the manifest entries of both.
+    The order matters: ``remove_unneeded`` deletes no frozen file while it sees an unfinished
+    checkpoint, and the first file makes this one visible. Returns the manifest entries of both.
     """
     changing_specs = [spec for spec in file.specs if spec.path not in file.frozen_paths]
     frozen_specs = [spec for spec in file.specs if spec.path in file.frozen_paths]
     frozen_content = _FileContent(plan_file(frozen_specs, file.tied, None), file.part_by_path)
+    # The main file names its frozen file, and that name depends on the content, so compute it
+    # first.
     frozen_entries = (
         [frozen_content.build_frozen_entry(node_index, meter)] if file.frozen_paths else []
     )
@@ -447,6 +464,7 @@ def _write_planned_file(
         except (StateError, OSError):  # it is missing or damaged
             frozen_files.folder.write(frozen_entry.name, frozen_content.chunks(meter.add))
         else:
+            # Storage has the file already, so its bytes count as written.
             meter.add(sum(spec.size for spec in frozen_content.plan.specs))
     return [main_entry, *frozen_entries]
 

@@ -6,6 +6,10 @@ It observes the agents, lets its ``CoordinatorCore`` decide, saves the state, th
 - Orders carry the coordinator's term or the server's fencing token. Replaced coordinators and
   servers are refused.
 - It recovers a group without server and database.
+
+A generation is one start of all ranks, and the active nodes are those that train. A keeper is one
+of the few agents that store the state for a successor. The term grows with each new coordinator,
+and the fencing token with each new server. A state's stamp is its (term, sequence).
 """
 
 from __future__ import annotations
@@ -93,12 +97,14 @@ class Coordinator:
         ``pieces``: (spec, secrets, fencing token of the server), from ``split_arguments``.
         Secrets are never saved.
         """
-        # Without this, the kernel might kill the coordinator when a rank runs out of memory.
+        # Take the raylet's out-of-memory score. Without that, the kernel might kill the coordinator
+        # when a rank runs out of memory.
         copy_parent_settings()
         arguments: tuple[GroupSpec, Secrets, int] = join_arguments(pieces)
         spec, secrets, fence = arguments
         check_schema(spec)
         self.spec = spec
+        # Become the job's Unix user, if it has one.
         self._isolation = isolate_process(spec)
         # In a large job, the garbage collector would otherwise scan all reports again and again.
         gc.set_threshold(max(gc.get_threshold()[0], GC_THRESHOLD_PER_RANK * spec.processes))
@@ -158,6 +164,8 @@ class Coordinator:
                 look_again_at = self.clock.now() + 1.0
             cpu_s = time.thread_time() - cpu_time_before
             max_wait_s = None if look_again_at is None else look_again_at - self.clock.now()
+            # Rest in proportion to the decision's cost, then wait for news or for the policy's
+            # deadline.
             await self._pace.next_turn(cpu_s, max_wait_s)
 
     async def _watch_shutdowns(self) -> None:
@@ -167,6 +175,7 @@ class Coordinator:
             await self._shutdowns.read(self.group)
             if not self._shutdowns.shutdowns:
                 continue
+            # A node shuts down, so let the policy decide. It may end the group.
             self._pace.wake()
             if self.group.stage is not CoordinatorState.ENDED:
                 continue
@@ -204,7 +213,8 @@ class Coordinator:
         self._notes = []
         self._lapse_s = 0.0
         decision, must_save = self.core.decide(observation, self.clock.now())
-        # Pass the new state on to the helpers.
+        # Pass the new state on: which agents to watch, which generation may commit checkpoints, and
+        # what to read or mark in storage.
         self.agents.track(self.group)
         self.checkpoints.committer.spec = self.group.spec
         self.checkpoints.committer.committing_generation = committing_generation(self.group)
@@ -214,11 +224,13 @@ class Coordinator:
         if self.core.version != version_before:
             # Wakes the server if the change is important.
             self._notifier.notify_if_changed(self.group)
+        # Write the outcome to storage once, in case the server never gets it.
         if self.group.stage is CoordinatorState.ENDED and not had_ended:
             self._tasks.append(asyncio.create_task(self.listing.store_outcome()))
         for action in decision.actions:
             if isinstance(action, CheckpointTask):
                 self.checkpoints.start(action)
+            # The policy repeats an action until it sees the effect, so skip one that is under way.
             elif action not in self._running:
                 self._running[action] = asyncio.create_task(self._do(action))
         self._tasks = [task for task in self._tasks if not task.done()]
@@ -258,8 +270,8 @@ class Coordinator:
     async def _take_over(self) -> None:
         """Find or create the agents, restore the newest state, and lead with a higher term."""
         answers = await self.agents.find(lambda: self.core.end_request is not None)
-        # The deadlines in the saved state use the previous coordinator's clock, so catch up with
-        # it.
+        # The deadlines in the saved state use the previous coordinator's clock, so move ours
+        # forward to it.
         continue_at = self.core.take_over(answers.values(), self.clock.now())
         self.clock.reach(continue_at)
         # The attempt cannot run if this process could not be isolated as the job demands.
@@ -292,6 +304,7 @@ class Coordinator:
                     await self.listing.read(asked_at)
                 case StoreOutputs():
                     await self._store_outputs(action)
+                # A successor must learn of the state from which these orders follow.
                 case AgentOrder() if isinstance(action, FollowsState):
                     recipients = self.core.list_recipients(action)
                     await self._send_with_state(dict.fromkeys(recipients, action))
@@ -314,6 +327,7 @@ class Coordinator:
         answers by node.
         """
         state = self.core.build_saved_state(self.clock.now())
+        # If all recipients are keepers, they store the state as they get the order.
         if self.core.carries_state(orders):
             return await self.agents.call_each(orders, PickledArgument(state))
         await asyncio.wait_for(self.agents.save(state, self.core.keepers).wait(), SAVE_S)
@@ -334,7 +348,10 @@ class Coordinator:
         """
         spec = self.group.spec
         statuses = [agent.status for agent in self._observation().agents if agent.status]
+        # The addresses of all active nodes. Only these may connect to the ranks.
         hosts = tuple(sorted({address for status in statuses for address in status.addresses}))
+        # This finds the checkpoint that the script has written itself, if it needs one.
+        # ``rejected`` is one on which it has failed.
         prepare_files = PrepareFiles(
             action.generation,
             has_state=action.restore.source != Source.NONE,
@@ -359,6 +376,7 @@ class Coordinator:
             return
         order = LaunchOrder(action.generation, action.restore, action.await_step, *rendezvous)
         order = replace(order, peers=peers, arguments=resume_arguments)
+        # Each node gets the addresses of the agents with which it exchanges snapshots and parity.
         ports = [agent.status.inbox for agent in self._observation().agents if agent.status]
         orders = build_launch_orders(order, spec, ports)
         await self._send_launches(dict(zip(spec.active_indexes, orders, strict=True)), hosts)
@@ -374,14 +392,16 @@ class Coordinator:
         if hosts != self._hosts:
             self._hosts = hosts
             self._incarnations_with_hosts = set()
+        # An incarnation is one process of an agent. Keep this very set, because another launch may
+        # replace the attribute while we wait.
         incarnations_with_hosts = self._incarnations_with_hosts
         nodes_with_hosts = {
             agent.index
             for agent in self.agents.observations.values()
             if agent.status and agent.status.incarnation in incarnations_with_hosts
         }
-        # Send the secrets only after a revision. The agents may have newer ones than those that
-        # this coordinator started with.
+        # Send the secrets only if the server has revised them since the spec was made. Otherwise
+        # the agents may have newer ones than those that this coordinator started with.
         secrets = self.agents.secrets if self.core.revision > self.spec.revision else None
         launches = {
             index: LaunchRanks(
@@ -390,6 +410,7 @@ class Coordinator:
             for index, order in orders.items()
         }
         answers = await self._send_with_state(launches)
+        # An agent has the hosts only if it has really launched this generation.
         incarnations_with_hosts.update(
             status.incarnation
             for index, status in answers.items()
@@ -532,10 +553,12 @@ class Coordinator:
         index = spec.active_indexes[rank // spec.resources.processes_per_node]
         try:
             return index, await self.agents.call_one(index, order)
+        # The agent has refused the order, and its error says why.
         except RayTaskError as error:
             raise ValueError(str(error.cause)) from None
         except TimeoutError:
             raise ValueError(f"the node of rank {rank} did not respond; try again") from None
+        # The pool has no agent for that node yet.
         except KeyError:
             raise ValueError(
                 f"the node of rank {rank} is not ready yet; try again when the job runs"
@@ -545,6 +568,9 @@ class Coordinator:
         """End all agents with their processes, and free their memory.
 
         Returns whether nothing is left to clean up on any node. The caller removes this actor.
+
+        With ``keep_snapshots``, the nodes keep their snapshots. A holder is an extra machine with a
+        backup of the snapshots of a job on one node.
         """
         self._follow_server(fence)
         self.agents.closed = True

@@ -5,6 +5,9 @@ bundle). The server makes reservations, and the coordinator releases them one by
 tell a restarted coordinator which nodes it has. A copy holder has only an agent.
 
 One placement group for all would keep a drained node reserved: Ray cannot release one bundle.
+
+A copy holder is an extra machine with a backup of the snapshots of a job on one node. ``key`` is
+the name of the group.
 """
 
 from __future__ import annotations
@@ -88,6 +91,8 @@ def make_agent(pickled: PickledArgument[GroupSpec], place: NodePlace, secrets: S
             reservation, placement_group_bundle_index=0
         ),
     }
+    # Ray's namespace identifies this KeepStep installation. With ``adopts``, the agent has its
+    # process to itself, and so may end all orphans below it.
     owner = ray.get_runtime_context().namespace
     actor_class = make_remote(Agent).options(**options)
     return actor_class.remote(pickled, place, address, adopts=True, secrets=secrets, owner=owner)

@@ -1,4 +1,9 @@
-"""Finds, creates, polls and replaces a coordinator's agents, and sends them orders."""
+"""Finds, creates, polls and replaces a coordinator's agents, and sends them orders.
+
+An agent follows the coordinator with the highest term. ``follow(0)`` only asks for its status and
+the saved state that it keeps. A copy holder is an extra machine with a backup of the snapshots of a
+job on one node. An incarnation is one process of an agent.
+"""
 
 from __future__ import annotations
 
@@ -120,6 +125,7 @@ class AgentPool:
         """
         answers: dict[int, FollowResponse] = {}
         started = time.monotonic()
+        # The group may have got more nodes since its spec was made. Their reservations show them.
         self._add_nodes(await asyncio.to_thread(list_reserved_nodes, self._key))
         missing = list(self.observations)
         limit_s = FIND_S
@@ -131,6 +137,8 @@ class AgentPool:
             missing = [
                 i for i in missing if i not in answers and not self.observations[i].node_lost
             ]
+            # Wait longer while a missing agent may have a newer state than those that have
+            # answered.
             limit_s = takeover_timeout_s(answers.values(), missing, ending())
             if missing:
                 # Agents that hear from no coordinator end themselves, so keep calling those that
@@ -197,10 +205,12 @@ class AgentPool:
 
     def track(self, group: Group) -> None:
         """Watch exactly the members of the group, and create agents on new ones."""
+        # New agents get the spec, so pickle it again when it has changed.
         if group.spec is not self._spec.value:
             self._spec = PickledArgument(group.spec)
         self._add_nodes(group.members)
         self._holders |= group.membership.copy.indexes
+        # A holder is leaving while it hands its copy over to the job.
         self._leaving_holders = [
             place.index for place in group.membership.leaving if place.index in self._holders
         ]
@@ -221,12 +231,14 @@ class AgentPool:
         """
         while not (self.closed or self.observations[index].node_lost):
             agent = self._agents.get(index)
+            # The node is new, or its agent could not be created yet.
             if agent is None:
                 self._mark_missing(index, died=True)
                 await self._replace_agent(index)
                 continue
             try:
                 await self._poll(index, agent)
+            # The agent is silent, but may be alive.
             except TimeoutError:
                 self._mark_missing(index, died=False)
                 await self._check_node_in_ray(index)
@@ -275,7 +287,8 @@ class AgentPool:
         """Try once to create the agent of a node that has none, and make it follow our term."""
         if self.closed:  # the agent has ended on request
             return
-        # Users get an event only for a restarted agent that runs ranks.
+        # An agent with a status has run before. Users get an event about its restart, unless it is
+        # only a copy holder.
         is_restart = self.observations[index].status is not None and index not in self._holders
         try:
             self._agents[index] = await asyncio.to_thread(self._get_or_create_agent, index)
@@ -293,7 +306,11 @@ class AgentPool:
             await asyncio.sleep(0.05)
 
     async def _check_node_in_ray(self, index: int) -> None:
-        """Ask Ray whether the node of a silent agent is still alive."""
+        """Ask Ray whether the node of a silent agent is still alive.
+
+        If so, the agent is marked as ``alive``, and the policy waits longer for it. A node that has
+        left the cluster is marked as lost.
+        """
         alive = False
         try:
             await run_in_thread(
@@ -312,7 +329,9 @@ class AgentPool:
         if self.observations[index].node_lost:
             return
         ranks_ended = False
-        if is_only_machine():  # the node ran on this machine, so we can end its ranks ourselves
+        # The whole cluster runs on this machine, so we can end the node's ranks ourselves.
+        # Otherwise its agent ends them within RANKS_END_S.
+        if is_only_machine():
             node_key = f"{self._key}.{index}"
             survivors = await asyncio.to_thread(clean_up_group, node_key, keep_snapshots=True)
             ranks_ended = not survivors
@@ -333,6 +352,7 @@ class AgentPool:
             return
         self._report_new_events(status, previous)
         now = self._clock.now()
+        # The node's clock may differ from ours, so convert the times in the status.
         offset = self._offsets.setdefault(index, ClockOffset())
         offset.add_sample(status, now)
         has_changed = previous is None or previous.version != status.version
@@ -340,6 +360,7 @@ class AgentPool:
         self.observations[index] = AgentObservation(
             index, shift_to_local_clock(status, offset.seconds), heard_at=now
         )
+        # A mere heartbeat is not urgent.
         self._on_change(has_changed or was_missing)
 
     def _report_new_events(self, status: AgentStatus, previous: AgentStatus | None) -> None:
@@ -352,10 +373,12 @@ class AgentPool:
         if previous is not None:
             reported_notes = previous.notes_left_out + len(previous.notes)
             reported_jumps = len(previous.jumps)
-        # A status leaves out its oldest notes, and only counts them.
+        # A status leaves out its oldest notes, and only counts them. So ``reported_notes`` counts
+        # from the agent's start, and must be converted to an index in ``status.notes``.
         first_new_note = max(0, reported_notes - status.notes_left_out)
         for rank, reason, text in status.notes[first_new_note:]:
             self._record_event(AgentEvent(reason, text, rank, again=not reported_notes))
+        # A jump is a sudden change of a metric at a resume.
         for generation, text in status.jumps[reported_jumps:]:
             self._record_event(
                 AgentEvent(EventReason.CURVE_JUMPED, text, again=True, generation=generation)

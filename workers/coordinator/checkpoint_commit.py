@@ -3,6 +3,9 @@
 Every agent writes its node's share, then the coordinator writes the manifest.
 A checkpoint is committed only if all shares are written and its generation is still current. After
 STALL_S without progress, the write is abandoned, and its files are removed once storage responds.
+
+A generation is one start of all ranks. ``storage_calls.make`` runs a blocking call in a thread,
+with a time limit. After a timeout, the thread may still run.
 """
 
 from __future__ import annotations
@@ -101,12 +104,14 @@ class CheckpointCommitter:
         try:
             self.report(CheckpointSaved(await self._write_and_commit(task, commit)))
         except Exception as error:
+            # A thread that still hangs in the commit must not write the manifest later.
             commit.given_up = True
             cause = getattr(error, "cause", None) or error  # Ray wraps the error of an agent
             self.report(self._classify_failure(task, cause))
             # If an earlier cleanup still runs, this save has waited for it and written nothing.
             if self._cleanup_task is None or self._cleanup_task.done():
                 self._cleanup_task = asyncio.create_task(self._clean_up_failed_write(task, commit))
+            # Give the cleanup a moment. If storage hangs, it goes on in the background.
             await asyncio.wait({self._cleanup_task}, timeout=DISCARD_S)
 
     async def _write_and_commit(
@@ -115,11 +120,13 @@ class CheckpointCommitter:
         """Claim the job's folder, let the nodes write their shares, then write the manifest."""
         started_at = self.now()
         spec = self.spec
-        if self._cleanup_task is not None:  # it may remove the folder that this save writes
+        # The cleanup of a failed write may remove the folder that this save writes, so wait for it.
+        if self._cleanup_task is not None:
             await asyncio.wait_for(asyncio.shield(self._cleanup_task), STALL_S)
         # Earlier calls to storage may still run after their timeout.
         await asyncio.wait_for(self.storage_calls.wait_for_hanging_calls(), STALL_S)
         await self.require_mounted()
+        # The claim keeps earlier attempts and generations from committing.
         owner = FolderOwner(spec.job_id, spec.attempt, task.generation)
         await self.storage_calls.make(claim_ownership, spec.storage_url, owner, limit_s=STALL_S)
         # The previous coordinator may have committed it without reporting it.
@@ -135,6 +142,7 @@ class CheckpointCommitter:
         )
         if record is not None:
             return record
+        # The shares may take long, so check again afterward that the storage is still mounted.
         shares = await self._write_shares(task)
         await self.require_mounted()
         return await self.storage_calls.make(
@@ -203,6 +211,8 @@ class CheckpointCommitter:
 
         After STALL_S without progress, abandon them and raise TimeoutError or _AgentSilentError.
         """
+        # The nodes in ``task.absent`` get no order. Others write their shares, as ``task.repairs``
+        # says.
         order = WriteShare(task.step, task.generation, task.repairs, task.is_base)
         writes = asyncio.ensure_future(self.broadcast(order, without=task.absent))
         last_progress = None
@@ -210,6 +220,7 @@ class CheckpointCommitter:
         while not writes.done():
             await asyncio.wait({writes}, timeout=PROGRESS_CHECK_S)
             progress = self.progress()
+            # The generation has failed meanwhile, so it may no longer commit.
             if self.committing_generation != task.generation:
                 await self._abandon(task, writes)
                 raise WriteAbandonedError(f"generation {task.generation} ended before the commit")

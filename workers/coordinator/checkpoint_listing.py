@@ -1,6 +1,10 @@
 """Lists the checkpoints in storage for a recovery, and stores what later attempts must know.
 
 Late answers are dropped. Storage that never responds does not block later requests.
+
+A generation is one start of all ranks. A mark is a small file that tells later attempts about a
+rollback, or about a checkpoint to keep. A base checkpoint holds a slightly older step, only to
+verify a resume. The origin is another job's checkpoint from which this job starts.
 """
 
 from __future__ import annotations
@@ -97,12 +101,15 @@ class CatalogReader:
             self._bases_removed_before = generation
             # If this fails, the next generation tries again.
             start_thread(remove_bases, self.spec.storage_url, self.spec.attempt, generation)
+        # The previous ranks may have trained further than we saw. Their stored metrics show how
+        # far.
         if needs_last_step(group) and generation not in self._last_step_reads:
             current_generation_id = (self.spec.attempt, generation)
             read = start_thread(
                 lambda: SegmentStore(self.spec.storage_url, current_generation_id).last_step()
             )
             self._last_step_reads = {generation: read}
+        # This is the step from before a resume that did not reproduce the original run.
         if group.stored.kept_step is not None:
             self._start_writing_mark(mark_kept, group.stored.kept_step)
         for rollback in group.protection.rollbacks:
@@ -133,6 +140,8 @@ class CatalogReader:
         problem = None
         run_ended = None
         try:
+            # ``self.spec`` is from the attempt's start, and the job may have claimed its folder
+            # since.
             spec = replace(self.spec, owns_folder=self.group().spec.owns_folder)
             listing = await run_in_thread(
                 read_catalog,
@@ -149,6 +158,7 @@ class CatalogReader:
                     first_after_rollbacks, spec.storage_url, limit_s=READ_S
                 )
             entries, past_generation = listing
+        # Another job or a later attempt owns the folder, or it is not safe to use.
         except Fenced as error:
             refused = str(error)
         except TimeoutError:
@@ -156,7 +166,8 @@ class CatalogReader:
         except Exception as error:
             is_explained = isinstance(error, StateError)
             problem = str(error) if is_explained else f"{type(error).__name__}: {error}"
-            # If the job has an origin, the error may come from that storage.
+            # If the job has never used its own storage, a refusal is its own error. If it has an
+            # origin, though, the error may come from the origin's storage.
             if self.group().storage_is_untried and self.spec.origin is None:
                 refused = explain_refusal(self.spec.storage_url, error)
         group = self.group()
@@ -201,12 +212,9 @@ def read_catalog(
 ) -> tuple[tuple[CatalogEntry, ...], int]:
     """Return the job's checkpoints, newest first, and this attempt's newest generation in storage.
 
-    That generation is -1 if there is none.
-
-    Claims the folder, so that earlier attempts can no longer commit. Removes their incomplete
-    checkpoints, unless all complete ones were lost: the incomplete ones then count as damaged, so
-    that the job does not start from zero. Ignores checkpoints of other jobs, except the one that
-    this job starts from. Raises Fenced, OSError.
+    That generation is -1 if there is none. This also claims the folder, so that earlier attempts
+    can no longer commit, and removes their incomplete checkpoints. Checkpoints that another job has
+    written count as damaged, unless this job starts from them. Raises Fenced, OSError.
     """
     require_mounted(spec.storage_url, spec.owns_folder)
     past_generation = generation_in_storage(spec.storage_url, spec.attempt)
@@ -214,11 +222,16 @@ def read_catalog(
     claim_ownership(spec.storage_url, FolderOwner(spec.job_id, spec.attempt, newest_generation))
     refs = [_reject_foreign(ref, spec.job_id) for ref in list_checkpoints(spec.storage_url)]
     has_complete = any(ref.problem is None for ref in refs)
+    # A folder without a manifest is normally an interrupted write, and is removed. But if the job
+    # has committed before and no complete checkpoint is left, manifests were lost. Those folders
+    # then stay and count as damaged, so that the job does not start from zero.
     if has_complete or not has_ever_committed(spec.storage_url):
         remove_uncommitted(spec.storage_url, spec.attempt, newest_generation)
-        # Next to complete checkpoints, uncommitted ones are reported as skipped.
+        # Beside complete checkpoints, the removed ones stay in the list, so that the user hears
+        # that they were skipped. If the job has never committed, they are left out.
         refs = [ref for ref in refs if ref.has_manifest or has_complete]
     require_mounted(spec.storage_url, is_claimed=True)  # it may have gone during the listing
+    # A rollback is known from its mark in storage, or from the job's ``protection``.
     abandons = (protection or ProtectionState()).abandons
     abandoned = (ref.abandoned or abandons(ref.step, ref.attempt, ref.generation) for ref in refs)
     # Until the job has a checkpoint of its own that no rollback has abandoned, it uses its origin.
@@ -259,6 +272,7 @@ def read_origin(origin: Origin) -> list[CheckpointRef]:
     """
     if not origin.job_id:  # ``start_from.path`` has named a single checkpoint
         return [find_imported_checkpoint(origin.url, origin.step)]
+    # The URL is ``<the other job's storage>/checkpoints/<folder>``.
     storage_url, _, folder_name = origin.url.rsplit("/", 2)
     try:
         _refuse_planted(origin, storage_url)

@@ -1,6 +1,9 @@
 """Runs the tasks of ``workers.policy.checkpoints.checkpointing``.
 
 Every task ends with a result.
+
+``_calls.make`` runs a blocking call to storage in a thread, with a time limit. A drill is a fault
+that is injected on purpose.
 """
 
 from __future__ import annotations
@@ -153,11 +156,13 @@ class CheckpointTasks:
         if problem is not None and problem.why is not RestoreRejection.DAMAGED:
             raise OSError(f"{task.url}: {problem}")
         seconds = time.monotonic() - started_at
-        await self.committer.require_mounted()  # or missing files would count as damage
+        # If the storage is no longer mounted, missing files must not count as damage.
+        await self.committer.require_mounted()
         damage = None if problem is None else str(problem)
         if damage is not None or task.drilled:  # no retention follows, so it needs no listing
             return CheckpointVerified(task, damage, seconds)
         refs = await self._calls.make(list_checkpoints, self._spec.storage_url, limit_s=STALL_S)
+        # Marks in storage name the steps that retention must keep.
         kept_steps = await self._calls.make(
             list_kept_steps, self._spec.storage_url, limit_s=STALL_S
         )
@@ -167,6 +172,8 @@ class CheckpointTasks:
         """Remove checkpoints, then the frozen files that only they needed.
 
         Continue after errors, but stop at a timeout.
+
+        Frozen files hold arrays that never change, and are shared by the job's checkpoints.
         """
         removed = []
         problems = []
@@ -202,6 +209,7 @@ class CheckpointTasks:
         if not intact:
             raise ValueError("there is no intact checkpoint to damage. Wait for the next one")
         newest = intact[0]
+        # Note it before we wait, so that a second drill chooses another checkpoint.
         self._drilled_urls.add(newest.url)
         try:
             damage = await self._calls.make(corrupt_byte, newest.url, limit_s=STALL_S)
@@ -243,6 +251,7 @@ async def read_back_checkpoint(
     if problems:
         damage = [problem for problem in problems if problem.why is RestoreRejection.DAMAGED]
         return damage[0] if damage else problems[0]
+    # Any remaining answer other than None is an exception: that node has not verified its files.
     for share, answer in zip(shares.values(), answers, strict=True):
         if answer is None:  # the node has verified its share
             continue

@@ -3,6 +3,10 @@
 It takes over, decides, says what to save and who gets an order, and reports. The state grows with
 the nodes, so only a few agents keep it. All others learn its stamp with each order that follows
 from it. So a successor notices if the keepers of the newest state are gone.
+
+Those agents are the keepers. A stamp is a state's (term, sequence): the term grows with each new
+coordinator, and the sequence with each saved state. The members of a group are all its nodes, and
+the active ones are those that train. An incarnation is one process of an agent.
 """
 
 from __future__ import annotations
@@ -66,8 +70,9 @@ def _find_newest_state(
     """
     states = (answer.state for answer in answers if answer.state is not None)
     newest = max(states, key=lambda state: state.stamp, default=None)
-    # If not all members are keepers, an active node must vouch for the state. A spare gets no
-    # stamps, so it cannot tell whether it is still a keeper.
+    # In a large group, only some members are keepers, and those that have answered may have been
+    # replaced as keepers since. A spare misses most orders, whose stamps would show a newer state.
+    # So at least one active node must have answered with a stamp.
     if newest and len(newest.group.members) > max_keepers:
         nodes_with_stamp = {answer.status.index for answer in answers if answer.stamp > _NO_STAMP}
         if nodes_with_stamp.isdisjoint(newest.group.spec.active_indexes):
@@ -156,9 +161,12 @@ class CoordinatorCore:
         # The clock keeps terms growing even if no agent remembers them.
         self.term = max(highest_term + 1, int(now))
         group = state.group if state else self.group
+        # Each term has its own range of event numbers, so that they keep growing.
         group = group.with_log(next_seq=self.term * TERM_NUMBERS)
         now = max(now, state.at) if state else now
         if is_outdated and group.result.outcome is None:
+            # The agents may have launched a generation that the outdated state does not know. Take
+            # its number, so that the order to stop covers its ranks.
             launched = (answer.status.generation for answer in answers)
             newest_generation = max(group.generation.number, *launched)
             group = group.with_generation(number=newest_generation).with_result(is_outdated=True)
@@ -185,6 +193,7 @@ class CoordinatorCore:
         if self.group != before:
             self.version += 1
         keepers = self._choose_keepers((*observation.agents, *observation.others))
+        # A new keeper, or one that has restarted, lacks the state even if that has not changed.
         if keepers == self.keepers and self._is_saved(self.group):
             return decision, False
         self._saved = _strip_for_saving(self.group)
@@ -211,6 +220,8 @@ class CoordinatorCore:
         that keepers rarely share a rack. If none responds, it takes the first, with the incarnation
         None.
         """
+        # The incarnation is part of the result, so that the caller notices a keeper that has
+        # restarted.
         responding = {
             agent.index: agent.status.incarnation
             for agent in agents
@@ -236,6 +247,8 @@ class CoordinatorCore:
         spec = self.group.spec
         if isinstance(action, RestartRank):
             return (spec.active_indexes[action.rank // spec.resources.processes_per_node],)
+        # All members must learn the new active nodes, except a copy holder that only receives
+        # backups.
         if isinstance(action, ChangeActiveNodes):
             return tuple(
                 place.index
@@ -258,6 +271,7 @@ class CoordinatorCore:
 
         ``fence`` is None for read access. Raises StaleServer if the server's lease has expired.
         """
+        # The saved state may know a newer server than this process has heard from.
         newest = max(self._fence, self.group.fence)
         if fence is None or fence == newest:
             return False
@@ -277,6 +291,7 @@ class CoordinatorCore:
         has_taken_over = self.term > 0
         if not has_taken_over or revision < self.group.spec.revision:
             return False
+        # A successor gets the same revision again, for its secrets. That needs no event.
         if revision > self.group.spec.revision:
             self.group = self.group.with_event(
                 now, EventReason.SPEC_CHANGED, "the running attempt has received the change"
@@ -327,6 +342,7 @@ class CoordinatorCore:
         reported_ranks: tuple[RankReport, ...] = ()
         if not stored or self._claim_rank_report(phase, now):
             reported_ranks = _list_reported_ranks(group, ranks)
+        # The outcome's message comes first, unless the group waits for storage.
         if not group.storage_wait:
             message = group.result.message or message
         report = GroupReport(
@@ -368,6 +384,7 @@ class CoordinatorCore:
             resumes=group.verification.resumes,
             protection=group.protection if self.term else None,
         )
+        # If a newer state was lost, ours must not overwrite what the server knows.
         return report.without_history() if group.result.is_outdated else report
 
 

@@ -34,6 +34,8 @@ class DecisionPacer:
 
         ``cost_s`` is the CPU time of the last decision. ``limit_s`` is the longest wait, or None.
         """
+        # Even urgent news waits for ``rest_s``. Mere heartbeats wait for the longer
+        # ``routine_rest_s``.
         rest_s = min(REST_FACTOR_FOR_CHANGES * cost_s, LONGEST_REST_S) if cost_s > FREE_S else 0.0
         routine_rest_s = min(REST_FACTOR_FOR_HEARTBEATS * cost_s, LONGEST_REST_S)
         self._next_routine_decision_at = asyncio.get_running_loop().time() + routine_rest_s
@@ -43,6 +45,7 @@ class DecisionPacer:
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self.woken.wait(), remaining_s)
         self.woken.clear()
+        # The decision that follows covers the heartbeats too.
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

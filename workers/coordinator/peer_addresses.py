@@ -1,6 +1,7 @@
-"""PURE: gives each node's launch order the ports that it needs.
+"""PURE: gives each node's launch order the addresses of the agents that it works with.
 
-Those are the ports of its neighbors, its parity group, and its place in the rounds' tree.
+Its two neighbors exchange copies of snapshots with it. Its parity group protects larger snapshots.
+Its parent and children form a tree, over which the agents agree on the safe step.
 """
 
 from __future__ import annotations
@@ -27,7 +28,9 @@ def build_launch_orders(
         return [order]
     if len(ports) != node_count:
         raise ValueError(f"only {len(ports)} of {node_count} agents have reported their port")
-    is_resize = bool(order.restore.world_size)  # then every node keeps some of the old state
+    # A restore has a ``world_size`` only after a resize. Each node then keeps some of the old
+    # ranks' state, so all must be reachable.
+    is_resize = bool(order.restore.world_size)
     order = replace(order, holders=tuple(ports) if is_resize else ())
     orders = []
     for position, parity_group in enumerate(covered_members(spec, ports)):

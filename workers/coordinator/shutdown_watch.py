@@ -63,8 +63,10 @@ class ShutdownWatch:
             await self._calls.make(_store_report, group, report, limit_s=WRITE_S)
         except Exception as error:  # the next attempt finds the checkpoint anyway
             _log.warning("the last report could not be written to storage: %r", error)
+        # The nodes also learn whether storage has the job's newest state.
         has_ended_well = group.result.outcome is not Outcome.LOST and group.result.unsaved is None
-        # A group can save the snapshots of a lost attempt only after it has launched from them.
+        # The nodes may still hold the snapshots of a lost attempt (``inherits``). A group can save
+        # those only after it has launched from them.
         may_leave_inherited_state = group.spec.inherits is not None and not group.may_hold_state
         is_saved = has_ended_well and not may_leave_inherited_state
         try:

@@ -156,6 +156,7 @@ def _measure_cpu_demand_ns(before: ThreadTimes, after: ThreadTimes, idle_polls: 
     as nothing. Their cost adds up on a slow machine, or with many threads, but they are not work.
     """
     running_ns, queued_ns, runs = (new - old for old, new in zip(before, after, strict=True))
+    # A thread with real work runs for long each time. One that only polls runs very briefly.
     has_real_work = running_ns > SLICE_NS * runs
     if has_real_work:
         return running_ns + queued_ns

@@ -70,12 +70,15 @@ class OutputWatch:
             self._printed_at = now
         if thread_bytes - last.thread_bytes >= LARGE_BYTES:
             return now
-        # The output of a command that the thread waits for counts as its own.
+        # If the log grew although this process wrote nothing, a child has printed. That counts as
+        # the thread's own output if the thread waits for a child.
         child_printed = (
             has_log_grown and process_bytes == last.process_bytes and waits_for_process(thread)
         )
         if thread_bytes != last.thread_bytes or child_printed:
             self._wrote_at = now
+        # A write counts only if the log grew at about the same time, which suggests that it went
+        # there.
         is_same_write = abs(self._wrote_at - self._printed_at) <= SAME_WRITE_S
         return min(self._wrote_at, self._printed_at) if is_same_write else -math.inf
 

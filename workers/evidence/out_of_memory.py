@@ -41,6 +41,7 @@ def watch_memory(pid: int, earlier: MemoryWatch | None) -> MemoryWatch | None:
     The baseline stays ``earlier`` while the process is in the same memory cgroup, and once it
     exits.
     """
+    # This is a cheap check: if the list of its cgroups is unchanged, so is its memory cgroup.
     membership = _read_membership(pid)
     if earlier is not None and earlier.membership == membership:
         return earlier
@@ -50,6 +51,7 @@ def watch_memory(pid: int, earlier: MemoryWatch | None) -> MemoryWatch | None:
         return earlier
     if earlier is not None and earlier.folder == folder:
         return replace(earlier, membership=membership)
+    # The process is new, or has moved to another cgroup. The machine's baseline stays in that case.
     machine_kills = earlier.machine_kills if earlier is not None else _read_machine_kills()
     return MemoryWatch(folder, _read_cgroup_kills(folder), machine_kills, membership)
 

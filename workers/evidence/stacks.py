@@ -3,6 +3,8 @@ meanwhile.
 
 py-spy only reads memory, so it works on processes that are stopped, hold the GIL or hang in C. The
 answer always comes within a few seconds. If a stack is missing, its text gives the reason.
+
+A rank's ``answer`` comes from PyTorch's flight recorder, and says which collective it waits in.
 """
 
 from __future__ import annotations
@@ -106,6 +108,7 @@ def take_stacks(pids: dict[int, int], shm: Path | None = None) -> tuple[RankStac
     started_at = time.monotonic()
     trees = {rank: [pid, *list_descendants(pid)] for rank, pid in pids.items()}
     all_pids = [pid for tree in trees.values() for pid in tree]
+    # Two readings of the kernel's counters, WATCH_S apart, show whether each process works.
     counters_before = {pid: read_counters(pid, started_at) for pid in all_pids}
     pids_to_dump = [pid for tree in trees.values() for pid in tree[: 1 + MAX_CHILDREN]]
     with ThreadPoolExecutor(max(1, min(PARALLEL_DUMPS, len(pids_to_dump)))) as pool:
@@ -157,7 +160,8 @@ def _describe_process(pid: int, deadline: float) -> str:
 
     ``deadline`` is a monotonic time.
     """
-    for _ in range(DESCRIBE_TRIES):  # reading a stack fails if it changes meanwhile
+    # Reading a stack fails if it changes meanwhile. If all tries fail, name the program.
+    for _ in range(DESCRIBE_TRIES):
         threads, problem = _dump_threads(pid, deadline)
         if threads:
             break
@@ -248,6 +252,8 @@ def _find_pending_collective(
     pending = answer.get("pending")
     if not pending:
         return None
+    # ``still_s`` is for how long no collective has moved. That counts only once the GPU has started
+    # this one.
     overdue = pending["started"] and is_overdue(
         running_s=answer["still_s"],
         elements=pending["elements"],

@@ -1,6 +1,7 @@
 """PURE: rules for the checkpoints that a script saves itself.
 
-They say which one is the newest, and which one looks half-written.
+They say which one is the newest, and which one looks half-written. A checkpoint's ``files`` maps
+each file to its size and mtime. Checkpoints whose names differ only in numbers form a *series*.
 """
 
 from __future__ import annotations
@@ -58,6 +59,7 @@ class ScriptCheckpoint:
         has_data_left = any(size for size, _ in files.values())
         if logs == self.logs or not has_data_left:
             return self
+        # The logs no longer count for the time. A checkpoint from the job's code keeps the time 0.
         written_ns = 0
         if self.written_ns:
             written_ns = max(mtime_ns for _, mtime_ns in files.values())
@@ -96,6 +98,9 @@ def find_gap(
 ) -> str | None:
     """Return why a checkpoint looks half-written beside the previous one; None if it does not.
 
+    There are three signs: it has fewer files, a file is shorter, or a save in place has not reached
+    all files.
+
     ``older``: the earlier checkpoints, the newest first.
     ``unverified``: the checkpoint's files whose format does not show whether they are cut short.
     """
@@ -114,6 +119,7 @@ def find_gap(
         size, written_ns = checkpoint.files[file]
         previous_size, _ = previous.files[file]
         was_written_last = written_ns == checkpoint.written_ns
+        # A file may shrink between saves. That is suspicious only where a kill would have cut it.
         if size < previous_size and (size == 0 or was_written_last):
             return f"{checkpoint.path}{file} was written last, and is shorter than the one before"
     is_saved_in_place = previous.name == checkpoint.name
@@ -135,12 +141,14 @@ def _find_stale_file(folder: ScriptCheckpoint, previous: ScriptCheckpoint) -> st
     rewritten = folder.list_rewritten(previous)
     if not rewritten:
         return None
+    # Each save begins with the same files, so their times show when both saves began.
     old_save_began_ns = min(old_times_ns[file] for file in rewritten)
     first_files = [file for file in rewritten if old_times_ns[file] == old_save_began_ns]
     new_save_began_ns = max(new_times_ns[file] for file in first_files)
     save_duration_ns = max(old_times_ns.values()) - old_save_began_ns
     # A file that is older than this comes from one of the saves in between.
     earliest_plausible_ns = new_save_began_ns - save_duration_ns - JITTER_NS
+    # Files from before the old save are not part of any save, so they may stay as they are.
     saved_files = [file for file in old_times_ns if old_times_ns[file] >= old_save_began_ns]
     for file in sorted(saved_files, key=lambda file: old_times_ns[file]):
         is_unchanged = folder.files[file] == previous.files[file]

@@ -1,6 +1,10 @@
 """Follows the saves of a running script.
 
 It notes when a save is finished, and backs it up if the next one may destroy it.
+
+A checkpoint is *torn* if its save did not finish, and *doubtful* while it may be torn. A *gap* is a
+sign that it is half-written, such as a missing file. It is *settled* once it has stayed whole and
+unchanged for a while. ``checkpoints.record`` stores what we know for the next restart.
 """
 
 from __future__ import annotations
@@ -73,9 +77,10 @@ class CheckpointWatch:
         self.checkpoints.save(replace(self.checkpoints.record, suspect=None))
 
     def check_newest_save(self, now: float, writing: OpenInodeLister, tick: TickCallback) -> None:
-        """Check the script's newest save. Raises the errors of disk and storage.
+        """Check the script's newest save once. Raises the errors of disk and storage.
 
-        ``writing`` returns the inodes that the ranks have open for writing.
+        If we have not seen this save finished yet, follow it. Otherwise mark it as settled once
+        enough time has passed. ``writing`` returns the inodes that the ranks have open for writing.
         """
         checkpoints = self.checkpoints
         with contextlib.suppress(Changed, FileNotFoundError):  # the script is saving
@@ -83,19 +88,23 @@ class CheckpointWatch:
             if not newest_first:
                 return
             newest = newest_first[0]
-            if newest.fingerprint == self.doubtful_fingerprint:  # it must not replace the backup
+            # The script has not saved since it resumed from a checkpoint that may be torn. That
+            # checkpoint must not replace our backup.
+            if newest.fingerprint == self.doubtful_fingerprint:
                 return
             is_only_backup_left = newest.stored_at != newest.name
             if is_only_backup_left:
-                # The script has probably deleted its checkpoint on purpose.
+                # If the checkpoint stays missing, the script has probably deleted it on purpose,
+                # and a restart must not resume from our backup.
                 if self._has_gap_lasted("it is missing", now, FOLDER_SETTLES_S):
                     checkpoints.retire_backup(newest)
                 return
             self.doubtful_fingerprint = None
             is_new = newest != self._last_whole.get(newest.name)
             open_files = self._list_open_files(newest, writing) if is_new else set()
-            if open_files is None:  # a rank has died
+            if open_files is None:  # a rank has died, so a closed file may be half-written
                 return
+            # Logs in the folder keep changing, and would look like a save that never ends.
             if newest.is_folder:
                 logs = self._log_finder.update(newest, open_files, now)
                 if logs != checkpoints.record.logs:
@@ -136,17 +145,20 @@ class CheckpointWatch:
         """
         newest, *older = newest_first
         earlier = self._last_whole.get(newest.name)
+        # Note when the save last changed, and when we first saw it unfinished.
         if newest != self._save_in_progress:
             self._save_in_progress = newest
             self._changed_at = now
         if self._saving_since is None:
             self._saving_since = now
+        # The script's own checkpoints, without our backup.
         existing_names = {
             checkpoint.name
             for checkpoint in newest_first
             if checkpoint.stored_at == checkpoint.name
         }
-        # In both cases, the next save may destroy the only current checkpoint.
+        # The next save may destroy the only current checkpoint if the script keeps just one, or if
+        # it overwrites its files in place.
         is_saved_in_place = earlier and newest.list_rewritten(earlier)
         needs_backup = len(existing_names) == 1 or is_saved_in_place
         if needs_backup and now - self._saving_since >= STALE_S:
@@ -162,6 +174,7 @@ class CheckpointWatch:
             return
         if needs_backup:
             self._back_up(newest, tick)
+        # The save is finished. Remember it, and forget the checkpoints that the script has deleted.
         self._last_whole = {
             name: checkpoint
             for name, checkpoint in self._last_whole.items()
@@ -180,6 +193,7 @@ class CheckpointWatch:
         tick: TickCallback,
     ) -> bool:
         """Return whether a save that no rank has open looks complete."""
+        # A ``problem`` proves that it is torn. For ``unverified`` files, the format cannot tell.
         problem, unverified = self.checkpoints.inspect(newest, tick)
         # Another node may be writing a file that it has not listed as open yet.
         may_be_open_elsewhere = self._other_nodes and now - self._changed_at < OTHER_NODES_S
@@ -251,6 +265,8 @@ class LogFinder:
     ) -> tuple[str, ...]:
         """Look at the folder's files again, and return all logs so far. Raises OSError.
 
+        A file becomes a log if it is still open or gaining lines a while after we first saw it. If
+        it is rewritten instead of appended to, it is no log, and must wait longer to become one.
         The names are keys of ``folder.all_files``.
         """
         for file, (size, mtime_ns) in folder.all_files.items():
@@ -260,6 +276,7 @@ class LogFinder:
             if (size, mtime_ns) != (old.size, old.mtime_ns):
                 name = folder.name + file
                 tail = self._read_tail(name, size)
+                # The script has only appended if the bytes at the old end are still the same.
                 is_appended = tail is not None and self._read_tail(name, old.size) == old.tail
                 had_lines = b"\n" in (old.tail or b"")
                 has_gained_lines = is_appended and size > old.size and had_lines

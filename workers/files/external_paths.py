@@ -1,6 +1,7 @@
 """Finds the places outside its folder where a job may write.
 
-These are the absolute paths in its command, variables, script and configs.
+These are the absolute paths in its command, variables, script and configs. A file's *name* is
+where its path leads after all links. Outside the job's folder, a name begins with OUTSIDE.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ def find_named_places(files: ScriptFiles, texts: Iterable[str]) -> set[str]:
     """
     work = files.home / "work"
     names_in_work = {".", *os.listdir(work)}
+    # Any text, and any word in it, may be a path. Of "--out=PATH", we take the value.
     paths = [
         word.rpartition("=")[2].strip("'\"") for text in texts for word in (text, *text.split())
     ]
@@ -45,10 +47,13 @@ def find_named_places(files: ScriptFiles, texts: Iterable[str]) -> set[str]:
             if is_below(name, OUTSIDE):
                 if not _belongs_to_user(path, name, info):
                     continue
+                # A file that has not changed since the job's start is only an input.
                 job_may_write = stat.S_ISDIR(info.st_mode) or info.st_ctime_ns > job_start_ns
                 if path.startswith("/") and job_may_write:
                     places.add(name)
-                if path not in named_directly:  # searching it would lead to ever more places
+                # Don't search an outside file that only another file names. That would lead to
+                # ever more places.
+                if path not in named_directly:
                     continue
             is_small_file = stat.S_ISREG(info.st_mode) and info.st_size <= MAX_TEXT_BYTES
             if is_small_file and name not in searched and len(searched) < MAX_TEXTS:

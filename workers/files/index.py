@@ -104,6 +104,7 @@ def scan_indexes(
         index = MirrorIndex()
         try:
             for text in split_entries([data], _OPENING, _ENTRY, rb"\}"):
+                # ``text`` is one pair of a path and its version, so braces make it a JSON object.
                 ((path, version),) = _VERSIONS.validate_json(b"{%b}" % text).items()
                 if path.startswith(top):
                     budget.charge(path, version.xxh3, version.link or "")

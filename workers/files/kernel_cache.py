@@ -56,7 +56,8 @@ def store_kernels(
     _check_size(info.st_size for info in files.values())
     with tempfile.TemporaryFile(dir=tmp) as packed:
         with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
-            # The node that unpacks it needs these to correct paths, and to skip foreign code.
+            # The node that unpacks it corrects the paths that name our ``tmp``, and skips the
+            # native code if it is another type of machine.
             archive.comment = json.dumps([str(tmp), _hash_machine_type()]).encode()
             for path, info in files.items():
                 archive.writestr(
@@ -105,7 +106,7 @@ def fetch_kernels(tmp: Path, storage_url: str, name: str) -> None:
                     if can_run_native_code or not path.endswith(NATIVE)
                 ],
             )
-        # Triton lists the files of a kernel with absolute paths.
+        # In these files, Triton lists the parts of a kernel with absolute paths of the old node.
         for group in Path(unpacked).rglob("__grp__*"):
             group.write_text(group.read_text().replace(f'"{old_tmp}/', f'"{tmp}/'))
         for top in Path(unpacked).glob(f"{_CACHE_PREFIX}*"):

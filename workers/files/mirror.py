@@ -3,12 +3,16 @@ starts as if nodes shared a disk.
 
 - While ranks run, a file is copied only if no process has it open for writing, and it does not
   change meanwhile.
-- After ranks were killed, the rest is copied too, but marked. A node that gets a marked file says
-  so.
+- After ranks were killed, the rest is copied too, but marked as possibly half-written. A node that
+  gets a marked file warns the user.
 - The mirror's own state lies beside the folders, under a lock. So it survives an agent, and agents
   on one machine share it.
 
 Leaving marked files out would give ranks different files, and lose each log that was still open.
+
+Each *version* of a file is an object of its own in storage. Each node lists the versions that it
+has uploaded in its *index*, and the newest version of a path counts. A version with neither
+``data`` nor ``link`` is a deletion. A local file's *stamp* is its inode, size and mtime.
 """
 
 from __future__ import annotations
@@ -101,7 +105,8 @@ class FileMirror:
     def begin(self, generation: FileGeneration, tick: TickCallback) -> None:
         """Bring the folders up to date before ``generation`` starts. Raises StateError too."""
         with self._lock_state() as state:
-            # Otherwise another agent on this machine was faster, and its ranks may be running.
+            # If the generation has already begun, another agent on this machine was faster. Its
+            # ranks may be running, so we must not touch the files.
             if state.generation < generation:
                 # First upload what an earlier agent left when it died.
                 self._push(state, state.generation, tick, _list_no_inodes, killed=True)
@@ -156,7 +161,8 @@ class FileMirror:
                 version = replace(
                     version, link=os.path.relpath(version.link, Path(home, path).parent)
                 )
-        # After `chown -R`, ctimes would put checkpoints in any order.
+        # Use the mtime, not the ctime as usual. After `chown -R`, ctimes would put checkpoints in
+        # any order.
         return replace(version, written_ns=info.st_mtime_ns)
 
     def _push(
@@ -172,17 +178,21 @@ class FileMirror:
         changed = {
             path: info for path, info in files.items() if file_stamp(info) != state.stamps.get(path)
         }
+        # A file in a folder that we cannot list may still exist.
         deleted = {
             path
             for path in state.stamps.keys() - files.keys()
             if not any(is_below(path, folder) for folder in unlisted_folders)
         }
+        # If the index lists files that were being written, it needs an update even without changes.
         if not (changed or deleted or state.index.unfinished):
             return []
         open_inodes = list_open_inodes()
         if open_inodes is None:  # a rank has died, so a closed file may be half-written
             return []
-        if killed:  # save that first, because storage may accept these files only later
+        # Killed ranks may have left the changed files half-written. Save that on the node first,
+        # because the upload may fail now, and succeed only in a later call.
+        if killed:
             state.doubtful = {
                 path: file_stamp(info)
                 for path, info in changed.items()
@@ -262,6 +272,8 @@ class FileMirror:
                 "these files may be incomplete, because ranks were killed while or just after "
                 f"they wrote them: {format_file_names(maybe_incomplete)}"
             )
+        # A node was still writing these files at its last upload, and no later generation has
+        # stored them since.
         never_uploaded = {
             path
             for index in indexes
@@ -273,6 +285,7 @@ class FileMirror:
                 "these files are older or missing, because their node was lost while they were "
                 f"being written: {format_file_names(never_uploaded)}"
             )
+        # Deletions come first, because a new folder may have the name of a deleted file.
         deletions_first = sorted(
             wanted, key=lambda path: bool(wanted[path].data or wanted[path].link)
         )
@@ -282,7 +295,7 @@ class FileMirror:
                 info = self._apply_version(path, wanted[path], tick)
                 _record_version(state, path, wanted[path], info)
         finally:
-            self._save_state(state)
+            self._save_state(state)  # after an error, the next call skips what we already have
 
     def _apply_version(
         self, path: str, version: FileVersion, tick: TickCallback
@@ -290,13 +303,15 @@ class FileMirror:
         """Make the local ``path`` equal to ``version``. Return its new status; None if deleted."""
         folder, name = locate_file(self._root, path)
         if version.data is None and version.link is None:
+            # ``walk_files`` yields the path only if it is a file or a link, and not behind a link.
             if any(existing == path for existing, _ in walk_files(self._root, path)):
                 folder.remove(name)
                 self._remove_empty_folders(Path(path).parent)
             return None
         folder.make()  # refuses links on the way
         self._download(path, version, tick)
-        tick()
+        tick()  # raises if this work was given up, so that we replace no file after that
+        # A rename cannot replace a folder with a file.
         old_info = folder.stat(name)
         if old_info and stat.S_ISDIR(old_info.st_mode):
             folder.child(name).remove_all()
@@ -357,6 +372,7 @@ class FileMirror:
             )
         files = {}
         for path, info in entries.items():
+            # The links to the job's inputs are left out, because each node makes its own.
             is_link_of_script = stat.S_ISLNK(info.st_mode) and not is_below(path, INPUTS)
             if path not in badly_named and (stat.S_ISREG(info.st_mode) or is_link_of_script):
                 files[path] = info

@@ -72,8 +72,10 @@ def store_outputs(spec: GroupSpec, generation: int, home: Path, tick: TickCallba
     outputs_folder = open_folder(spec.storage_url).child(FOLDER)
     owner = FolderOwner(spec.job_id, spec.attempt, generation)
     for name, output in listings.items():
+        # Someone else may have stored the outputs by now, and we must not change those. So we check
+        # before each removal and before the manifest. ``check_ownership`` raises if a later
+        # generation has replaced ours, and ``tick`` raises if this try was given up.
         check_ownership(spec.storage_url, owner)
-        # ``tick`` raises if this try was given up. A later one may have stored it all by now.
         tick()
         outputs_folder.remove(f"{name}.json")
         tick()
@@ -107,9 +109,11 @@ def _list_output(files: ScriptFiles, name: str, top: str) -> OutputListing:
     files_left = MAX_FILES
     while pending:
         path, links = pending.pop()
+        # Where the path leads in the job's folder; None if that is outside work/ and saved/.
         target = files.resolve(files.home / "work" / path)
         if links or target != f"work/{path}":
             output.has_links = True
+        # Listing a folder that contains one of the links that led here would never end.
         is_circular = any(is_below(link, str(target)) for link in links)
         entries = {}
         if target is not None and not is_circular and files_left >= 0:
@@ -140,6 +144,7 @@ def _find_problem(top: str, entries: dict[str, os.stat_result], files_left: int)
         )
     for source, info in entries.items():
         path = source.removeprefix("work/")
+        # The walk yields a folder only if it cannot list its files.
         if stat.S_ISDIR(info.st_mode):
             return (
                 f"{path!r} is a mount point, unreadable, or over {MAX_DEPTH} folders deep. "
@@ -165,6 +170,7 @@ def stream_manifest(outputs: ReadableFolder, name: str) -> Iterator[OutputFile]:
         for text in split_entries(outputs.read(f"{name}.json"), _OPENING, FLAT_OBJECT, _CLOSING):
             file = _FILE.validate_json(text)
             bytes_read += len(text)
+            # A job can write the manifest, so we trust neither its size nor its paths.
             if bytes_read > MANIFEST_BYTES or not is_plain_path(file.path):
                 raise ValueError("KeepStep did not write it")
             yield file

@@ -9,6 +9,9 @@ been replaced finds nothing to remove.
 
 A hook in the rank would miss ``torch.save``, HDF5 and shells, which write past Python. A hard link
 instead of a copy would share each write in place.
+
+A *place* is a file or a folder outside the job's folder where the job may write. The callback
+``tick`` reports progress, and raises once the work has been given up.
 """
 
 from __future__ import annotations
@@ -55,6 +58,7 @@ def select_newest(files: Mapping[str, os.stat_result], free_bytes: int) -> list[
         if files[name].st_size <= free_bytes and len(chosen) < MAX_FILES:
             chosen.append(name)
             free_bytes -= files[name].st_size
+    # All files up to SMALL_BYTES have the same key, so they keep their order, the newest first.
     return sorted(chosen, key=lambda name: max(SMALL_BYTES, files[name].st_size))
 
 
@@ -108,7 +112,7 @@ class OverwriteGuard:
         missed = {name for name in chosen if written[name].st_mtime_ns > self._began_ns}
         copied_bytes = 0
         for name in chosen:
-            if _has_same_size_and_time(held.get(name), written[name]):
+            if _has_same_size_and_time(held.get(name), written[name]):  # we have a current copy
                 continue
             copied_bytes += written[name].st_size
             if copied_bytes > QUICK_BYTES:
@@ -156,15 +160,17 @@ class OverwriteGuard:
     def release(self, tick: TickCallback) -> None:
         """Remove the copies that were not needed. Call it when no restart follows."""
         self.keep_overwritten(tick, thorough=True)
+        # Rename the folder first, so that no later generation takes over a half-removed one.
         with contextlib.suppress(FileNotFoundError):
             self._files.move(self._held_folder, f"{self._held_folder}.released")
         self._files.remove(f"{self._held_folder}.released")
         self.has_copies = False
 
     def _take_over_earlier_copies(self, tick: TickCallback) -> None:
-        """Make the copies of an earlier generation ours, after keeping those that are needed.
+        """Take over the copies of an earlier generation, so that we need not copy the files again.
 
-        We can rename only one folder to ours. The copies of other earlier generations are released.
+        First, the copies of files that were overwritten move to ``kept/``. We can rename only one
+        folder to ours, so the copies of other earlier generations are removed.
         """
         for name in self._files.root.child(HELD).folders():
             if not name.isdecimal():  # not a generation's, such as the rest of a ``release``
@@ -181,7 +187,8 @@ class OverwriteGuard:
     def _list_written(self, top: str, tick: TickCallback) -> Iterator[tuple[str, os.stat_result]]:
         """Yield the files below ``top`` that the job has written, with their status.
 
-        If there are too many to search, warn the user, or give up a place outside.
+        We search only a limited number of files. If one of the job's own folders has more, warn
+        the user. If a place outside has more, no longer list it among those that we guard fully.
         """
         is_from_job = self._files.make_written_test(top)
         entries = self._files.walk(top)
@@ -194,6 +201,7 @@ class OverwriteGuard:
                 and is_from_job(info)
                 and not is_transient(name)
             )
+            # Outside, leave out hidden files, and those of other users and other jobs.
             if is_written and not (is_below(top, OUTSIDE) and _is_foreign(name, top, info)):
                 yield name, info
         has_searched_all = next(entries, None) is None
@@ -220,6 +228,8 @@ class OverwriteGuard:
         self, written: Mapping[str, os.stat_result], held: Mapping[str, os.stat_result]
     ) -> list[str]:
         """Choose the files to hold, and remove the copies that must make room for newer ones."""
+        # There are two limits: the job's ``keep_gb``, which also covers ``kept/``, and our share of
+        # the free disk. The copies that we already hold can be reused or replaced.
         allowed_bytes = int(self._keep_gb * GB) - sum(
             info.st_size for _, info in self._files.walk(KEPT)
         )
@@ -228,6 +238,7 @@ class OverwriteGuard:
         )
         chosen = select_newest(written, min(allowed_bytes, available_bytes))
         left_out = written.keys() - chosen
+        # Only a copy that equals its file may go. Any other may have bytes that the file has lost.
         for name in left_out:
             if _has_same_size_and_time(held.get(name), written[name]):
                 self._files.remove(f"{self._held_folder}/{name}")
@@ -259,13 +270,18 @@ class OverwriteGuard:
                 temporary,
                 self._files.read(name, info, tick),
                 info.st_mtime_ns,
+                # A recovery waits for the small copies, so those get no fsync.
                 durable=info.st_size > QUICK_BYTES,
             )
 
     def _has_survived(
         self, name: str, copy: os.stat_result, tick: TickCallback, thorough: bool
     ) -> bool:
-        """Return whether a file still begins with the bytes of its copy."""
+        """Return whether a file still begins with the bytes of its copy.
+
+        If so, the script has at most appended to it. Unless ``thorough``, compare only the end of
+        a large copy.
+        """
         tick()
         info = self._files.stat(name)
         if info is None or not stat.S_ISREG(info.st_mode) or info.st_size < copy.st_size:

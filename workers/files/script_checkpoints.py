@@ -5,6 +5,11 @@ finished it. Until then, it is compared with the one before it. It is also *doub
 one before it, and its format does not prove it whole. If the script keeps failing on it, it becomes
 the *suspect*: it is moved aside for one start from the one before, and comes back unless that start
 makes progress. No checkpoint is ever deleted.
+
+A checkpoint's ``name`` is where the script writes it, and ``stored_at`` is where it lies. The two
+differ only for our backup and for the suspect. A name outside the job's folder begins with OUTSIDE.
+``written_ns`` is 0 for a checkpoint that came with the job's code. ``record`` is what we remember
+across restarts. The callback ``tick`` reports progress, and raises once the work has been given up.
 """
 
 from __future__ import annotations
@@ -108,7 +113,8 @@ class ScriptCheckpoints:
         """Return the path of a checkpoint that replaces ``{newest}`` in the script's arguments."""
         matched_path = self._pattern_base / checkpoint.path
         if self.files.resolve(matched_path) != checkpoint.name:
-            # The match is a link that leads to a torn checkpoint by now.
+            # The match is a link, such as "latest", that leads to a torn checkpoint by now. So name
+            # the chosen checkpoint directly.
             return str(self.files.home / format_file_name(checkpoint.name))
         if self.when.startswith(SAVED_PREFIX):
             return str(matched_path)
@@ -118,6 +124,7 @@ class ScriptCheckpoints:
         """Return the matches and the backup, the newest first."""
         matches = {match.name: match for match in self._list_matches(tick)}
         checkpoints = list(matches.values())
+        # We may have found more logs in the folder since we made the backup.
         backup = self.record.backup.split_logs(self.record.logs) if self.record.backup else None
         if backup and self._is_backup_complete(backup):
             equals_original = backup.name in matches and matches[backup.name].files == backup.files
@@ -136,6 +143,7 @@ class ScriptCheckpoints:
             name = self.files.resolve(match)
             # As in a shell, a wildcard must not match a name that begins with a dot.
             is_hidden = f"/{path}".count("/.") > f"/{pattern}".count("/.")
+            # Also skip what is out of our reach, and the whole folders work/ and saved/.
             if name is None or name in SCRIPT_TOPS or is_hidden:
                 continue
             match_info = self.files.stat(name)
@@ -150,7 +158,8 @@ class ScriptCheckpoints:
                 file.removeprefix(name): (info.st_size, info.st_mtime_ns)
                 for file, info in file_infos.items()
             }
-            # Files that came with the job's code have no time. An empty folder uses its own.
+            # The checkpoint's time is that of its newest file. An empty folder uses its own. Files
+            # that came with the job's code do not count, so such a checkpoint gets the time 0.
             write_times_ns = [
                 info.st_mtime_ns
                 for info in file_infos.values() or [match_info]
@@ -200,13 +209,18 @@ class ScriptCheckpoints:
     def choose(self, rejected: str | None, tick: TickCallback) -> ResumeChoice:
         """Find the newest whole checkpoint, and change nothing.
 
-        ``rejected``: the fingerprint of one on which the script has failed.
+        We skip the checkpoints whose format proves them torn. We take the next one if something
+        shows that its save has finished. Otherwise we compare it with the one before, and fall back
+        to that one if there is a reason for suspicion.
+
+        ``rejected``: the fingerprint of a checkpoint on which the script has failed.
         """
         newest_first = self.list_all(tick)
         torn: list[tuple[ScriptCheckpoint, str]] = []
         newest, unverified = self._find_intact(newest_first, torn, tick)
         if newest is None:
-            # A folder with a fixed name may hold several checkpoints, of which only one is torn.
+            # A folder with a fixed name may hold several checkpoints, of which only one is torn. So
+            # we still resume from it, and leave the choice to the script.
             if newest_first and not glob.has_magic(self.when):
                 match = newest_first[0]
                 if match.is_folder and match.bytes:
@@ -215,6 +229,7 @@ class ScriptCheckpoints:
 
         is_from_code = not newest.written_ns
         is_settled = newest.fingerprint == self.record.settled or is_from_code
+        # If the script has begun a later save under another name, it had finished this one.
         script_has_moved_on = any(later.name != newest.name for later, _ in torn)
         format_proves_whole = not newest.is_folder and not unverified
         if is_settled or script_has_moved_on or format_proves_whole:
@@ -222,6 +237,7 @@ class ScriptCheckpoints:
 
         # Its save may have been interrupted, so compare it with the one before.
         older = newest_first[len(torn) + 1 :]
+        # A backup from the same save would be torn in the same way, so it is no fallback.
         from_earlier_saves = [other for other in older if not other.is_part_of(newest)]
         torn_between: list[tuple[ScriptCheckpoint, str]] = []
         fallback, _ = self._find_intact(from_earlier_saves, torn_between, tick)
@@ -255,13 +271,18 @@ class ScriptCheckpoints:
         """Choose the checkpoint to resume from, and make it the newest match.
 
         A script may look for its newest checkpoint by itself. So we move torn ones aside, and put
-        the backup back if we have chosen that. ``rejected``: see ``choose``.
+        the backup back if we have chosen that. ``rejected``: the fingerprint of a checkpoint on
+        which the script has failed.
         """
-        self.return_suspect(tick)  # the agent that moved it aside may have died
+        # A suspect usually comes back when its generation ends, but that agent may have died.
+        self.return_suspect(tick)
         matches_before = list(self._list_matches(tick))
         choice = self.choose(rejected, tick)
         chosen = choice.checkpoint
-        if generation == 0:  # this job has written nothing outside, so it must move nothing there
+        # At its first start, the job has written nothing outside its folder, so it must move
+        # nothing there. We record the torn checkpoints there as foreign. We don't doubt the chosen
+        # one, because a doubtful checkpoint may be moved aside later.
+        if generation == 0:
             foreign = tuple(
                 torn.fingerprint for torn, _ in choice.torn if is_below(torn.name, OUTSIDE)
             )
@@ -278,6 +299,7 @@ class ScriptCheckpoints:
                 )
         if chosen and chosen.stored_at != chosen.name:
             self._put_backup_back(chosen, matches_before, tick)
+        # Drop a backup of a torn save, or the next restart could choose it.
         backup = self.record.backup
         if backup and chosen and chosen.name != backup.name:
             is_backup_of_torn_save = any(backup.is_part_of(torn) for torn, _ in choice.torn)
@@ -329,6 +351,7 @@ class ScriptCheckpoints:
         """
         if not is_below(match.name, OUTSIDE):
             return False
+        # We wait until it has not changed for QUIET_S. The time since its last write counts too.
         unchanged_s = max(0.0, time.time() - match.written_ns / 1e9)
         deadline = time.monotonic() + QUIET_S - unchanged_s
         while match in self._list_matches(tick):  # as long as it does not change
@@ -344,7 +367,7 @@ class ScriptCheckpoints:
                 EventReason.RESTORING,
             )
             time.sleep(QUIET_S / 30)
-        return True
+        return True  # it has changed, although none of our ranks runs
 
     def return_suspect(self, tick: TickCallback) -> None:
         """Put the suspect back, unless the script has saved since. Call it while no rank runs."""
@@ -353,14 +376,15 @@ class ScriptCheckpoints:
             return
         matches = list(self._list_matches(tick))
         has_saved_since = any(match.written_ns > suspect.written_ns for match in matches)
-        names = (suspect.name, suspect.stored_at)  # we check them: the job can write the record
+        # The job can write the record, so check the names before we move anything.
+        names = (suspect.name, suspect.stored_at)
         has_safe_names = all(
             is_plain_path(name) and name.partition("/")[0] in (*SCRIPT_TOPS, KEPT, OUTSIDE)
             for name in names
         )
         still_exists = has_safe_names and self.files.stat(suspect.stored_at)
         if still_exists and not has_saved_since:
-            if self.files.stat(suspect.name):
+            if self.files.stat(suspect.name):  # the checkpoint before it has taken its place
                 self._set_aside(suspect.name, "replaced")
             self.files.move(suspect.stored_at, suspect.name)
             text = (
@@ -398,6 +422,7 @@ class ScriptCheckpoints:
                 EventReason.STATE_UNUSABLE,
             )
         self._install(parent.files, chosen, name, tick)
+        # If the chosen one is doubtful, the one before it becomes our backup.
         if choice.fallback:
             self.back_up(parent.files, choice.fallback, tick)
         settled = None if choice.is_doubtful else replace(chosen, name=name).fingerprint

@@ -156,6 +156,8 @@ class ScriptFiles:
 
         It is the mtime of a marker file, so it comes from the clock of the file system.
         """
+        # UNPACKED marks when the code was unpacked here, and STARTED when the job's first node did
+        # so. Outside the job's folder, an earlier node may have written too.
         marks = (UNPACKED, STARTED) if is_below(top, OUTSIDE) else (UNPACKED,)
         return min((info.st_mtime_ns for info in map(self.stat, marks) if info), default=0)
 

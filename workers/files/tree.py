@@ -82,6 +82,7 @@ def read_unchanged(
         with folder.open(name) as file:
             while True:
                 tick()
+                # Ask for at least one byte, but allocate no large buffer for a small file.
                 chunk = file.read(min(listed.st_size + 1, 8 << 20))
                 if file_stamp(os.fstat(file.fileno())) != file_stamp(listed):
                     raise Changed(f"{path} changed while it was copied")

@@ -165,6 +165,7 @@ def check_driver(vendor: GpuVendor, offered: int | None) -> str:
     """Check that the driver answers, and can use the ``offered`` number of GPUs; None: all."""
     command = "nvidia-smi" if vendor is NVIDIA else "amd-smi list"
     remedy = f"run `{command}` as this user and fix what it reports, {WITHOUT_GPUS}"
+    # The probe closes the driver after its reading. It runs in a child, because a driver can hang.
     release_gpus = True
     try:
         with closing(ProbeProcess()) as child:
@@ -172,12 +173,14 @@ def check_driver(vendor: GpuVendor, offered: int | None) -> str:
             reading = child.result(DRIVER_S)
     except (OSError, ChildCallError) as error:
         raise AdmissionError(f"the GPU driver does not answer ({error})", remedy) from None
+    # A reading has values by signal and subject. The driver's only subject is "".
     failure = reading["driver"][""]["error"]
     if failure:
         raise AdmissionError(f"the GPU driver does not work (NVML error {failure})", remedy)
     gpus = reading["gpu"]
     broken = [f"GPU {index} ({gpu['error']})" for index, gpu in gpus.items() if gpu.get("error")]
     working = len(gpus) - len(broken)
+    # A broken GPU is no problem if enough others work.
     if broken and working < (offered or len(gpus)):
         raise AdmissionError(f"the driver cannot use {', '.join(broken)}", remedy)
     # With MIG, a machine can offer more devices than it has GPUs.
@@ -203,12 +206,13 @@ def _count_nvidia_cards(sysfs: Path) -> int:
 def listen_on_test_ports(address: str) -> Iterator[list[int]]:
     """Listen at two ports and yield them, for ``check_ports`` on other machines.
 
-    One is chosen as ranks choose theirs, and the other as Ray and agents do. Raises AdmissionError.
+    One comes from the blocks that ranks use. The kernel chooses the other, as it does for Ray and
+    agents. A firewall may block either range. Raises AdmissionError.
     """
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
     try:
         block = PortBlock(address)
-        block.free()
+        block.free()  # we only need a free port
         like_rank, like_agent = (
             socket.create_server((address, port), family=family, backlog=socket.SOMAXCONN)
             for port in (block.port, 0)

@@ -98,6 +98,7 @@ class CheckRunner:
             return tuple(results)
         block = PortBlock(LOOPBACK)
         block.free()  # we only need a free port
+        # One rank for each GPU. With fewer than two GPUs, two ranks on the CPU.
         size = max(2, len(self._gpus))
         rendezvous = Rendezvous(LOOPBACK, block.port, gpus=size if has_several_gpus else 0)
         return (*results, self._all_reduce("all_reduce", rendezvous, range(size), size, LOOPBACK))
@@ -107,6 +108,7 @@ class CheckRunner:
 
         ``address``: this node's.
         """
+        # We have fewer idle GPUs now than when the two nodes agreed on their number.
         if len(self._gpus) < rendezvous.gpus:
             return CheckResult(
                 "network", CheckStatus.UNKNOWN, "a program began to use one of the GPUs"
@@ -124,6 +126,8 @@ class CheckRunner:
         child = None
         with ExitStack() as children:
             for name in SOLO_CHECKS:
+                # Skip a check whose last process still hangs in the kernel, so that those don't
+                # pile up.
                 stuck = self._report_if_stuck(name)
                 if stuck:
                     results.append(stuck)
@@ -140,6 +144,7 @@ class CheckRunner:
                     load_s,
                     self._storage,
                     len(self._gpus),
+                    # In a drill, the check corrupts its own data, so that it fails.
                     name in self._failing_checks,
                 )
                 limit_s = self._config.check_timeout_seconds + load_s
@@ -159,6 +164,7 @@ class CheckRunner:
         """
         if find_spec("torch") is None:
             return CheckResult(name, CheckStatus.SKIPPED, "PyTorch is not installed")
+        # Skip the check if its last process still hangs in the kernel, so that those don't pile up.
         stuck = self._report_if_stuck(name)
         if stuck:
             return stuck
@@ -182,6 +188,7 @@ class CheckRunner:
                     address,
                     gpu,
                     connect_timeout_s,
+                    # In a drill, the rank corrupts its own data, so that the check fails.
                     name in self._failing_checks,
                 )
             return combine_rank_results(
@@ -205,14 +212,15 @@ class CheckRunner:
         try:
             output = child.result(began + limit_s - time.monotonic())
             result = self._judge_output(name, **output)
-        except ChildCallError as error:
+        except ChildCallError as error:  # the check itself has raised an error
             result = CheckResult(name, CheckStatus.FAILED, str(error))
         except TimeoutError:
+            # We remember one process for each check. Keep the earlier one if it still hangs.
             if not self._report_if_stuck(name):
                 child.close()
                 self._killed_processes[name] = child
             result = CheckResult(name, CheckStatus.UNKNOWN, f"did not finish within {limit_s:g} s")
-        except ChildProcessError as error:
+        except ChildProcessError as error:  # the child has died without an answer
             result = CheckResult(name, CheckStatus.UNKNOWN, str(error))
         return replace(result, seconds=round(time.monotonic() - began, 2))
 

@@ -104,7 +104,11 @@ class IsolatedProbe:
         self.status: dict[str, Any] = {}
 
     def read(self, wait_s: float, function: str, *arguments: Any) -> ProbeReading:
-        """Return a new reading; empty if there is none within ``wait_s`` seconds."""
+        """Return a new reading; empty if there is none within ``wait_s`` seconds.
+
+        A call without an answer stays open, and the next ``read`` looks for its answer instead of
+        making a new call. It counts as failed only after ``timeout_s``.
+        """
         try:
             if self._asked_at is None:
                 self._start_call(function, arguments)

@@ -80,6 +80,7 @@ def _find_rule_problems(name: str, rule: Rule) -> Iterator[str]:
     value_types = SIGNALS.get(rule.signal)
     if value_types is None:
         return
+    # ``when`` begins a condition, and ``stays_while`` keeps it. Both test the signal's values.
     for field, tests in (("when", rule.when), ("stays_while", rule.stays_while or {})):
         yield from _describe_unknown(field, tests, value_types)
         for value_name, test in tests.items():
@@ -141,6 +142,7 @@ def load_recording(path: Path) -> Recording:
     ]
     if problems:
         raise _build_file_error(path, problems)
+    # The id changes whenever the file is written, which starts the playback over.
     return Recording(
         f"{info.st_mtime_ns}.{info.st_size}", tuple(sorted(frames, key=lambda frame: frame.at))
     )
@@ -152,6 +154,7 @@ def _find_frame_problems(frame: Frame) -> Iterator[str]:
     yield from _describe_unknown("failing_checks", frame.failing_checks or (), CHECKS)
     for signal, subjects in frame.changes.items():
         value_types = SIGNALS[signal]
+        # None removes a subject or a value, so it needs no check.
         for values in filter(None, subjects.values()):
             yield from _describe_unknown(signal, values, value_types)
             wrongly_typed = [

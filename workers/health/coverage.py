@@ -1,4 +1,8 @@
-"""Says which faults a node's monitor cannot see, and why. Pure."""
+"""Says which faults a node's monitor cannot see, and why. Pure.
+
+A *reading* has values by signal and subject. Its signal "probe" describes the monitor's own probes.
+XIDs are NVIDIA's GPU errors. They come from the kernel log, or else from NVML's events.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +28,9 @@ def list_unavailable_checks(reading: ProbeReading, has_torch: bool) -> tuple[str
         reasons["GPUs"] = f"NVML error {driver_error}"
     if kernel_log.get("error"):
         unreadable = f"cannot read /dev/kmsg ({kernel_log['error']})"
-        # NVML's events stand in for the log, if the node has NVIDIA GPUs: then there is an
-        # ``events_error``, which may be empty. ``gpus_known`` counts the GPUs if events fail too.
+        # On a node with NVIDIA GPUs, NVML's events stand in for the log. Only then is there the key
+        # ``events_error``, which is empty if the events work. If they fail too, ``gpus_known`` is
+        # the number of GPUs whose XIDs go unseen.
         if kernel_log["gpus_known"]:
             reasons["XIDs"] = (
                 f"{unreadable}, and NVML sends no events ({kernel_log['events_error']})"

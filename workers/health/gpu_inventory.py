@@ -29,6 +29,7 @@ def inventory() -> dict[str, Any]:
         }
     import torch
 
+    # The vendor that this PyTorch is built for, by ``torch.version.cuda`` or its counterpart.
     vendor = next(
         (
             candidate
@@ -66,6 +67,7 @@ def _describe_gpus(device_module: Any) -> list[dict[str, Any]]:
 
     ``device_module`` is ``torch.cuda``, or its counterpart for another accelerator.
     """
+    # For an accelerator that describes no devices, we can only count them.
     if not hasattr(device_module, "get_device_properties"):
         return [
             {"name": device_module.__name__, "memory": 0, "in_use": False}
@@ -73,6 +75,7 @@ def _describe_gpus(device_module: Any) -> list[dict[str, Any]]:
     from workers.health.monitor import idle_gpus
     from workers.health.probes.nvml import read_gpus
 
+    # NVML shows which GPUs are idle. We match them with PyTorch's devices by their UUIDs.
     reading = read_gpus(release=True)
     uuids_in_nvml = {
         gpu.get("uuid") for gpu in reading.get("gpu", {}).values() if not gpu.get("mig")

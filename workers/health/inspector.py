@@ -27,6 +27,7 @@ def examine_machine(gpus: int | None) -> list[Finding]:
 def check_monitoring(gpus: int | None) -> str:
     """Read this machine as its monitor does. Only unseen faults of offered GPUs are a problem."""
     with closing(RealDevice(PROBE_S)) as device:
+        # Poll until every probe has answered, or has failed more than once.
         while not device.is_complete:
             device.poll(time.time())
             time.sleep(0.05)

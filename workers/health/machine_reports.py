@@ -1,6 +1,7 @@
 """PURE: combines what the monitors of one machine find.
 
-Each worker has its own, because a container sees only its own GPUs and disks.
+Each worker has a monitor, because a container sees only its own GPUs and disks. A report's
+``memory`` is its monitor's saved state, which the server hands to the next monitor.
 """
 
 from __future__ import annotations
@@ -59,6 +60,8 @@ def add_conditions(memory: str, others: Iterable[str]) -> str:
     state = load_monitor_state(memory)
     other_onsets = {}
     for other in others:
+        # Each container numbers its GPUs differently, so translate to this monitor's numbers.
+        # ``real`` leaves out the conditions of drills, and ``onsets`` are those that hold now.
         other_health = renumber_gpus(load_monitor_state(other).real, state.real.slots)
         if other_health.boot_id == state.real.boot_id:
             other_onsets.update(other_health.onsets)

@@ -3,6 +3,10 @@
 The server runs it as a Ray actor and calls ``poll`` every few seconds. It needs no Ray itself.
 
 It keeps the normal CPU priority. On busy cores, a starved monitor would report probes that hang.
+
+A *condition* is a fault that a rule has found. A *recording* is a file with a device's readings
+over time, which a drill plays through the same rules. The monitor also *tends* the node's warm
+launchers: processes that have imported a framework in advance, so that jobs start fast.
 """
 
 from __future__ import annotations
@@ -94,6 +98,7 @@ class NodeMonitor:
         self._spot = SpotWatcher(config.cloud, config.metadata_url)
         self._recorded: RecordedDevice | None = None
         self._failing_checks: tuple[str, ...] = ()
+        # For each check, the last process that we killed because it took too long.
         self._killed: dict[str, ProbeProcess] = {}
         self._numbers = itertools.count()
         self._lock = threading.Lock()
@@ -106,7 +111,8 @@ class NodeMonitor:
         with self._lock:
             state = self._memory.real
             rules = self._config.rules
-            # A repair may reset the GPUs, which fails while we have them open.
+            # If a condition keeps jobs off the node, an operator may reset its GPUs. That fails
+            # while we or a warm launcher have them open.
             awaits_repair = any(
                 condition.action in tracking.BLOCKING
                 for condition in tracking.list_conditions(state, rules)
@@ -115,7 +121,8 @@ class NodeMonitor:
             self._memory = replace(self._memory, real=tracking.apply_poll(state, poll, rules))
             self._play(recording, now)
             if self._warming is not None:
-                # Skip it if the last call still runs, or if no thread is left.
+                # Tend the warm launchers in a thread, because that may hang on a sick disk. Skip it
+                # if the last call still runs, or if the machine has no thread left.
                 with suppress(TimeoutError, RuntimeError):
                     self._tending.begin(
                         self._warming.tend, _usage(self._real.latest), awaits_repair
@@ -160,6 +167,8 @@ class NodeMonitor:
         memory = self._memory
         rules = self._config.rules
         devices = [device for device in (self._real, self._recorded) if device is not None]
+        # The report is ``settled`` if its lack of conditions can be trusted: every probe has had
+        # its chance, and no bad signal is about to become a condition that takes the node out.
         has_pending_fault = any(
             tracking.has_pending_fault(state, rules) for state in (memory.real, memory.recorded)
         )
@@ -255,8 +264,10 @@ def idle_gpus(
     for index, gpu in reading.get("gpu", {}).items():
         if visible and {index, gpu.get("uuid")}.isdisjoint(visible.split(",")):
             continue
+        # GPUs that MIG has partitioned are always left out.
         if gpu.get("mig") or (gpu.get("exclusive") and not reserved):
             continue
+        # In a container, NVML hides the processes of other containers, so look at the memory too.
         is_idle = gpu.get("processes") == 0 and gpu.get("memory_percent", 0) < IDLE_MEMORY_PERCENT
         name = gpu.get("uuid") if by_uuid else index
         if is_idle and name:
@@ -303,8 +314,10 @@ class WarmLauncherManager:
         """
         memory_percent = max(usage.memory_percent or 0.0, cgroup_percent())
         try:
+            # Warm launchers in this folder live as long as a registered raylet does.
             register_node(self._folder)
             self.latest = trim_launchers(self._folder, self._wanted, memory_percent, release_gpus)
+            # This ends the warm launchers of projects with their own Unix user.
             expire_warm_cgroups(memory_percent >= SHORT_MEMORY_PERCENT)
             if (
                 self._launchers
@@ -323,8 +336,10 @@ class WarmLauncherManager:
             for name, launcher in self._launchers.items()
             if launcher.process() is not None
         }
+        # ``_retry_at`` has the frameworks that we must not start yet. Drop those whose pause is
+        # over.
         self._retry_at = {name: at for name, at in self._retry_at.items() if at > now}
-        # If one that is importing now dies, we wait before we start it again.
+        # Renew the pause of each launcher that is still importing, in case its import kills it.
         self._retry_at |= {
             name: now + RETRY_S for name in is_ready_by_name if not is_ready_by_name[name]
         }
@@ -334,6 +349,7 @@ class WarmLauncherManager:
             if name not in self._retry_at and find_spec(str(FRAMEWORKS[name].module))
         ]
         candidates = [name for name in candidates if self._launchers[name].why_unusable is None]
+        # Each job on this machine has a folder in shared memory.
         has_jobs = any(any(root.glob("job-*")) for root in (SHM, *list_user_folders(SHM)))
         name = choose_framework_to_warm(
             candidates, is_ready_by_name, has_jobs, cpu_percent, memory_percent

@@ -17,7 +17,8 @@ from workers.health.tracking import KernelLogLine
 def record_device(config: HealthConfig, seconds: float) -> Iterator[dict[str, Any]]:
     """Yield a frame for each poll that finds a change.
 
-    Polls at least until every probe has had its chance.
+    A frame has its time, and either the changed values or one line of the kernel log. Polls for
+    ``seconds``, and at least until every probe has had its chance.
     """
     previous_values: dict[str, Any] = {"hanging_probes": []}
     began = time.monotonic()

@@ -67,6 +67,7 @@ class PlaybackState:
 def play_back_until(recording: Recording, at: float) -> PlaybackState:
     """Return the device ``at`` seconds after the start. After the last frame, it stays as it is."""
     past = [frame for frame in recording.frames if frame.at <= at]
+    # Without a reboot, the device has been up for long, so that no rule waits for its start.
     booted_at = max((frame.at for frame in past if frame.reboot), default=-UPTIME_S)
     reading = apply_merge_patch({}, Frame(at=0).changes)  # every signal, without values
     lines: list[KernelLogLine] = []
@@ -74,7 +75,7 @@ def play_back_until(recording: Recording, at: float) -> PlaybackState:
     failing_checks: tuple[str, ...] = ()
     for frame in past:
         reading = apply_merge_patch(reading, frame.changes)
-        if frame.at >= booted_at:
+        if frame.at >= booted_at:  # a reboot empties the kernel log
             for text in frame.kernel:
                 lines.append(KernelLogLine(number=len(lines), age_s=at - frame.at, text=text))
         if frame.hanging_probes is not None:

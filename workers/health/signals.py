@@ -1,4 +1,8 @@
-"""Turns what probes read into the signals that rules test. Pure."""
+"""Turns what probes read into the signals that rules test. Pure.
+
+``slots`` has the PCI address of each GPU, by its number. We name a GPU after its slot, so that it
+keeps its name when another one disappears. An XID is one of NVIDIA's GPU errors.
+"""
 
 from __future__ import annotations
 
@@ -109,6 +113,7 @@ def parse_log_signal(line: str, slots: Sequence[str]) -> HealthSignal:
     if xid is None:
         return HealthSignal("kernel", "", {"line": line})
     pci = xid[1].lower()
+    # A container sees the XIDs of all GPUs of its machine, not only those of its own.
     knows_all_gpus = bool(slots) and "" not in slots
     may_be_ours = pci in slots or not knows_all_gpus
     return HealthSignal(

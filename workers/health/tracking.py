@@ -5,6 +5,11 @@
 - A signal that cannot be read neither begins nor ends a condition.
 - A line of the kernel log counts once, also if the next monitor reads it again, or if NVML has
   reported its XID before.
+
+A *condition* is a fault. Its type is the name of a rule, and its *subject* is a part of the node,
+such as "GPU 0". ``onsets`` has the conditions that hold now. A *streak* counts the polls in a row
+that speak for beginning or ending one. A *latched* condition stays even if its signal recovers. An
+*XID* is one of NVIDIA's GPU errors. The *inventory* has the most GPUs, links and lanes ever seen.
 """
 
 from __future__ import annotations
@@ -93,7 +98,12 @@ class HealthState:
 
 
 def apply_poll(state: HealthState, poll: HealthPoll, rules: HealthRules) -> HealthState:
-    """Return the state after a poll, in which conditions may have begun or ended."""
+    """Return the state after a poll, in which conditions may have begun or ended.
+
+    ``_follow_log`` applies the rules for the kernel log. For each other rule, there are three
+    cases. If its signal was read, its conditions advance. If the signal is unreadable, they become
+    uncertain. If the probe is only slow, nothing changes.
+    """
     if poll.boot_id != state.boot_id:
         state = _apply_reboot(state, poll.boot_id, rules)
     state, polled_signals = _derive_signals(state, poll)
@@ -109,6 +119,7 @@ def apply_poll(state: HealthState, poll: HealthPoll, rules: HealthRules) -> Heal
                 signal.subject: signal for signal in polled_signals if signal.name == rule.signal
             }
             subjects_with_streak = [subject for kind, subject in streaks if kind == name]
+            # Include the subjects that have disappeared, so that their conditions can end.
             for subject in {*by_subject, *subjects_with_condition, *subjects_with_streak}:
                 key = (name, subject)
                 onset, streak = _advance_condition(
@@ -142,7 +153,8 @@ def _keep_types(
 def _apply_reboot(state: HealthState, boot_id: str, rules: HealthRules) -> HealthState:
     """End what a reboot cures. Polled conditions stay until their signals are good."""
     lasting_types = {name for name, rule in rules.items() if rule.latch != "until_reboot"}
-    # On a node that we know, every line of the new boot is news.
+    # After a real reboot, every line of the new log counts. If we see this node for the first time,
+    # None makes ``_follow_log`` skip the old lines.
     last_line = -1 if state.boot_id else None
     return HealthState(
         boot_id,
@@ -231,13 +243,15 @@ def _advance_condition(
     if onset is None:
         if signal is None or not passes_all_tests(signal, rule.when):
             return None, 0
+        # Right after a boot, hardware may still be starting, so a rule waits for its quiet time.
         is_long_after_boot = poll.uptime_s >= rule.quiet_seconds
         if streak + 1 >= rule.polls and is_long_after_boot:
             return _make_onset(rule, signal, poll.now), 0
         return None, streak + 1
     if rule.latch != "no":  # only a reboot or an operator ends it
         return onset, 0
-    # This is None if a value that the rule tests could not be read.
+    # The condition holds, so see whether it ends. ``stays_while`` can keep it although ``when`` is
+    # no longer met. The result is None if a value that the rule tests could not be read.
     still_holds = signal is not None and (
         passes_all_tests(signal, rule.when)
         or passes_all_tests(signal, rule.stays_while or rule.when)
@@ -250,7 +264,12 @@ def _advance_condition(
 
 
 def _follow_log(state: HealthState, poll: HealthPoll, rules: HealthRules) -> HealthState:
-    """Count new lines of the kernel log, and end conditions whose lines have left their window."""
+    """Count new lines of the kernel log, and end conditions whose lines have left their window.
+
+    A rule begins its condition once ``rule.count`` events lie within its window. Lines that follow
+    an event within BURST_S belong to that event. ``last_line`` is the number of the newest line
+    that must not count again.
+    """
     windows_s = {name: rule.window_seconds for name, rule in rules.items()}
     events = {
         (name, subject): tuple(at for at in times if poll.now - at < windows_s.get(name, 0))
@@ -258,7 +277,8 @@ def _follow_log(state: HealthState, poll: HealthPoll, rules: HealthRules) -> Hea
     }
     onsets = dict(state.onsets)
     last_line = state.last_line
-    if last_line is None and poll.lines is not None:  # we see this log for the first time
+    # When we see a log for the first time, skip its old lines: the fault may be repaired by now.
+    if last_line is None and poll.lines is not None:
         last_line = max((line.number for line in poll.lines if line.age_s > OLD_LINE_S), default=-1)
     for text, line_number in _list_new_messages(state, poll, last_line):
         signal = signals.parse_log_signal(text, state.slots)
@@ -273,6 +293,7 @@ def _follow_log(state: HealthState, poll: HealthPoll, rules: HealthRules) -> Hea
                 events[key] = times
             if len(times) >= rule.count:
                 onsets.setdefault(key, _make_onset(rule, signal, poll.now))
+    # Remember NVML's XIDs, so that they don't count again if the log becomes readable.
     reported_by_nvml = {_xid_key(text): poll.uptime_s for text in poll.xid_events}
     return replace(
         state,
@@ -368,6 +389,8 @@ def clear_conditions(
     If one was about missing hardware, the node as it is now becomes the standard.
     """
     ended = {(name, subject) for name, subject in state.onsets if condition_type in (None, name)}
+    # A rule about missing hardware tests a value such as "gpus_missing". Once the inventory forgets
+    # the highest count behind that value, nothing is missing any more.
     inventory_to_forget = {
         signals.inventory_key(tested_value, subject)
         for name, subject in ended
@@ -377,6 +400,7 @@ def clear_conditions(
     accepts_missing_gpus = signals.inventory_key("gpus_missing", "") in inventory_to_forget
     return replace(
         state,
+        # ``slots`` has the GPUs' addresses by number. Without it, they are numbered again.
         slots=() if accepts_missing_gpus else state.slots,
         inventory={
             key: count for key, count in state.inventory.items() if key not in inventory_to_forget
@@ -400,6 +424,7 @@ def list_conditions(state: HealthState, rules: HealthRules) -> list[Condition]:
     conditions = []
     for (name, subject), onset in onsets.items():
         rule = rules[name]
+        # Rules with ``overrules`` read the driver's recovery action for a GPU.
         deciding_rule = overruling.get(subject, rule) if rule.signal == "xid" else rule
         status = ConditionStatus.UNKNOWN if onset.unknown else ConditionStatus.TRUE
         action = deciding_rule.action if rule.enforce else HealthAction.RECORD

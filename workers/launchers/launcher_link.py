@@ -95,6 +95,7 @@ class LauncherLink:
     ) -> None:
         """Start the launcher in ``config.cwd``, as a fork of ``warm`` if possible.
 
+        ``warm`` has already imported the framework. Without it, we start a new interpreter.
         Raises OSError.
         """
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -105,6 +106,7 @@ class LauncherLink:
         files.launcher_config().touch(mode=0o600)
         files.launcher_config().write_bytes(encode_message(config))
         request = StartLauncher(
+            # This leads from the job's processes to us, even if we are not their ancestor.
             env | {AGENT_MARK: str(os.getpid())},
             config.cwd,
             str(files.launcher_config()),
@@ -116,6 +118,8 @@ class LauncherLink:
             with theirs:
                 self.process = _start_cold(runtime, theirs, request)
         else:
+            # The warm launcher may still be importing, so wait for it in the background. Orders
+            # wait in the socket meanwhile.
             self._starting = asyncio.create_task(self._start_warm(warm, theirs, request, project))
             self._starting.add_done_callback(lambda _: theirs.close())
         self._socket = ours
@@ -131,7 +135,8 @@ class LauncherLink:
             self.why_not_warm = self.process.why_not_warm
         except WarmStartError as reason:
             self.why_not_warm = str(reason)
-            # An error here looks like an exit. The next start is cold, and raises that error.
+            # If this fails too, the socket closes, which looks like the launcher's exit. The next
+            # ``start`` then uses no warm launcher, and raises the error to its caller.
             with contextlib.suppress(OSError):
                 self.process = _start_cold(warm.runtime, theirs, request)
 
@@ -213,6 +218,7 @@ class LauncherLink:
             if data:
                 self._on_report(read_report(data))
                 continue
+            # The launcher has closed its socket. Make sure that it ends, so that ``wait`` returns.
             self._close_socket()
             if self.process is not None:
                 self.process.kill()

@@ -52,16 +52,17 @@ def node_environment(
 
     ``base``: that of a Ray worker.
     """
+    # Drop Ray's and our own variables. With Ray's, a script's ray.init() would join our cluster.
     env = {name: value for name, value in base.items() if not name.startswith(_REMOVED_PREFIXES)}
-    if CLUSTER_MARK in base:
+    if CLUSTER_MARK in base:  # by this mark, an embedded cluster finds and ends its processes
         env[CLUSTER_MARK] = base[CLUSTER_MARK]
-    if JOBS_HOME in base:
+    if JOBS_HOME in base:  # with a Unix user, the agent itself has no home
         env["HOME"] = base[JOBS_HOME]
     env["PYTHONUNBUFFERED"] = "1"  # the log shows what a rank printed just before a crash
     env["PYTHONFAULTHANDLER"] = "1"  # and the Python stack when a signal such as SIGSEGV ends it
     # So that a set of strings has the same order on every node and after every restart.
     env.setdefault("PYTHONHASHSEED", "0")
-    env = NUMBERING | env
+    env = NUMBERING | env  # by default, number the GPUs as the vendor's tools do
     for framework in FRAMEWORKS.values():
         env.update(framework.environment)
     env.update(runtime.env)
@@ -81,7 +82,7 @@ def launcher_environment(
     """Return the environment of the launcher, which all processes of the node inherit.
 
     ``base``: the environment of a Ray worker.
-    ``mark``: see ``processes.node_mark``.
+    ``mark``: the name by which we find the job's processes on this node.
     ``interface``: the network interface with the node's address.
     ``nccl_file``: whether a configuration file names NCCL's interface.
     """
@@ -96,6 +97,7 @@ def launcher_environment(
     if interface is not None and not nccl_file:
         # "=": this interface only, not all with that prefix.
         env.setdefault("NCCL_SOCKET_IFNAME", f"={interface}")
+    # Show only the job's GPUs. Then add its own ``env``, which may choose only among them.
     env.update(assigned_gpus(spec.resources.gpus_per_node, base))
     env.update(encode_gpu_assignment(spec.resources.gpus_per_node, env))
     env.update(confine_variables(spec.env, spec.resources.gpus_per_node, base))
@@ -134,8 +136,8 @@ def rank_environment(
         "KEEPSTEP_NODE_RANK": str(position),
         "KEEPSTEP_CHECKPOINT_DIR": saved,
     }
-    # GPUs tune their kernels together, and may deadlock if only some nodes find a function in the
-    # cache. So they get one only if all nodes see the same.
+    # This folder caches compiled functions. GPUs tune their kernels together, and may deadlock if
+    # only some nodes find a function there. So a GPU job gets it only if all nodes share it.
     nodes_share_cache = local_path(spec.storage_url) or spec.resources.nodes == 1
     if nodes_share_cache or not spec.resources.gpus_per_node:
         env["KEEPSTEP_CACHE_DIR"] = os.path.join(os.path.dirname(saved), "cache")
@@ -144,13 +146,16 @@ def rank_environment(
         for name in ("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "NODE_RANK")
     }
     torchrun |= _torchrun_variables(spec, position, rank, order)
+    # A launch tool inside the job's command reads torchrun's variables from this JSON.
     env[TORCHRUN_VARIABLE] = json.dumps(torchrun)
     strategy = find_strategy(spec.framework, spec.strategy)
+    # A single process gets no torchrun variables, so it runs as it would by itself. But a job that
+    # has shrunk to one process must stay distributed.
     has_shrunk = len(spec.nodes) < spec.resources.nodes
     is_distributed = strategy.always_distributed or spec.world_size > 1 or has_shrunk
     if is_distributed:
         env |= torchrun | _accelerate_variables(spec)
-    if strategy.peer_variables:
+    if strategy.peer_variables:  # TensorFlow and JAX need the addresses of the other ranks
         env |= strategy.peer_variables(order.peers, rank, spec.roles)
     return env
 
@@ -182,7 +187,8 @@ def _rank_config(
     per_node = spec.resources.processes_per_node
     role = spec.role_of(rank)
     restore = order.restore
-    # Training ranks do not count the serving ones.
+    # A serving rank, such as a parameter server, counts all processes. Training ranks count only
+    # each other.
     world_size = spec.processes if is_serving_role(role) else spec.world_size
     checkpoint_every = spec.checkpoint.every_steps
     snapshot_every = spec.checkpoint.snapshot_every_steps
@@ -206,8 +212,10 @@ def _rank_config(
         trial=spec.trial,
         stop_at=spec.stop_at,
         neighbor=order.neighbors[0] if order.neighbors else None,
+        # The size that a job which has shrunk would have with all its nodes.
         full_world_size=world_size if role else spec.resources.nodes * per_node,
         role=role,
+        # The job has turned its regular checkpoints off.
         unprotected=checkpoint_every is None and spec.checkpoint.every_seconds is None,
         min_protection=_required_rank_protection(spec),
         verifies=spec.restart.verification != "skip",
@@ -229,7 +237,7 @@ def _source_folders(spec: GroupSpec, step: int) -> list[str] | None:
     folder, because this job or the one that it retries wrote the state.
     """
     origin = spec.origin
-    if origin is None or step > origin.step:
+    if origin is None or step > origin.step:  # a later step is this job's own
         return None
     if not origin.job_id or origin.is_of_other_project:
         return []

@@ -1,5 +1,8 @@
 """List the warm launchers of a node, end those that it should not keep, and remove their folders.
 
+A warm launcher has imported a framework in advance, and forks the launchers of jobs. Each has its
+own folder, its ``home``, and holds the lock in it. A *base* launcher holds no job's libraries.
+
 Root also sees those of the projects' Unix users. Jobs can write in these folders, so it reads them
 with that user's rights.
 """
@@ -117,6 +120,7 @@ def _survey_launchers(
             file_rights_of(None if parent in own_folders else FileUser(uid, uid)),
             os.scandir(parent) as entries,
         ):
+            # A job can fill this folder, so we read only a limited number of entries.
             paths = map(Path, islice(entries, MOST_FOLDERS))
             homes = sorted(path for path in paths if framework_of_home(path) in BASES)
             for home in homes:
@@ -126,6 +130,7 @@ def _survey_launchers(
                         running.append((process, _read_state(home, process), _read_libraries(home)))
                     elif _is_abandoned(home):
                         abandoned.append(home)
+        # Remove and yield only here, where this thread has its own rights again.
         if parent in own_folders:
             for home in abandoned:
                 remove_own(home)
@@ -160,8 +165,9 @@ def _is_abandoned(home: Path) -> bool:
 
     Raises OSError while one of its forks runs.
     """
+    # Only the folders of launchers with libraries are named FRAMEWORK-FAMILY-JOB.
     is_base_launcher = home.name.count("-") < 2
-    # That file keeps us from starting a broken base launcher again and again.
+    # The file UNUSABLE keeps us from starting a broken base launcher again and again.
     is_marked_unusable = is_base_launcher and (home / UNUSABLE).exists()
     if is_marked_unusable or time.time() - last_use(home) < KEEP_FOLDER_S:
         return False

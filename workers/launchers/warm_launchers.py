@@ -2,6 +2,10 @@
 
 Agents and the node's monitor do this, and neither owns them. Each has a private folder. The process
 that holds the lock there is the warm launcher, and it is ready once its socket exists.
+
+``link`` is the socket over which the job's launcher will talk to its agent. A launcher starts
+*cold* if it needs a new interpreter instead of a fork. Each fork has a *reaper*, a process that
+reports its exit code.
 """
 
 from __future__ import annotations
@@ -193,11 +197,15 @@ class WarmLauncher:
         env = import_environment(
             job.env if job else self._base_environment(), str(self.home / "tmp")
         )
+        # The container must stay after its command has returned, as long as the lock file exists.
         if self.runtime.container is not None:
             env[KEEP_WHILE] = str(self.home / LOCK)
+        # The command returns once it has started a daemon. That daemon must outlive our job, so we
+        # must not adopt it as an orphan.
         with open(self.home / LOG, "wb") as log, suspend_adoption():
             subprocess.run(
                 self.runtime.command(START_SCRIPT, "warm", str(self.home)),
+                # This reserves space in /proc/PID/environ, where each fork writes its job's marks.
                 env=env | {MARKS_VARIABLE: " " * MARKS_CAPACITY},
                 cwd=job.cwd if job else self.home / "work",
                 input=Path(job.config).read_bytes() if job else b"",
@@ -211,7 +219,7 @@ class WarmLauncher:
             try:
                 self._cgroups.warm.add(process.pid)
             except OSError:
-                process.kill()  # or it would use the job's memory
+                process.kill()  # in our cgroup, it would count toward the job's memory limit
                 raise
 
     def _base_environment(self) -> dict[str, str]:
@@ -229,7 +237,8 @@ class WarmLauncher:
         """Fork a job's launcher that serves ``link``, from the best warm launcher there is.
 
         We first try those that have imported libraries for the same project, the most recently
-        used first. Raises WarmStartError, and then ``link`` is unused.
+        used first. If none fits, a new one imports this job's libraries. Raises WarmStartError, and
+        then ``link`` is unused.
         """
         # The launchers of a family agree in project, runtime and visible GPUs.
         visible_gpus = map(request.env.get, NO_GPUS)
@@ -243,7 +252,8 @@ class WarmLauncher:
             for position, sibling in enumerate(ready, start=1):
                 with contextlib.suppress(WarmStartError, *FAILURES):
                     return await sibling._fork_when_ready(link, request)
-                # It does not fit. End it if we need its folder, or if the family is too large.
+                # This sibling has refused or failed. End it if the new launcher for this job needs
+                # its folder, or if the family is too large.
                 if sibling.home == for_this_job.home or position >= MAX_FAMILY_SIZE:
                     await sibling._end()
             return await self._import_and_fork(for_this_job, link, request)
@@ -262,12 +272,18 @@ class WarmLauncher:
         """Let the warm launcher ``for_this_job`` import what this base launcher lacks, then fork.
 
         Waiting for that takes hardly longer than importing in the job's launcher, and the next job
-        profits. If the job's variables do not suit the base launcher, it starts from scratch.
+        profits. There are three cases:
+
+        - The job needs no further imports. Then the base launcher forks its launcher at once.
+        - It needs more libraries. Then the base launcher forks ``for_this_job`` to import them.
+        - Its variables do not suit the base launcher's imports, and ``mismatch`` says why. Then
+          ``for_this_job`` starts in a new interpreter.
         """
         mismatch = find_refusal_reason(request.env, self._base_environment())
         if mismatch is None:
             await self._ensure_started()
             try:
+                # With an empty home, the job's launcher has to import the libraries itself.
                 sibling_home = "" if for_this_job.why_unusable else str(for_this_job.home)
                 with_home = replace(request, home=sibling_home)
                 return await self._fork_when_ready(link, with_home, IMPORT_S)
@@ -291,13 +307,15 @@ class WarmLauncher:
         self, link: socket.socket, request: StartLauncher
     ) -> ForkedLauncher:
         """Wait until this launcher has imported the job's libraries, then fork for that job."""
+        # The node has one more warm launcher now, so end those that exceed its limits.
         await run_in_thread(trim_launchers, self._folder)
         try:
             await self._wait_until_ready(STUCK_S)
         except WarmStartError:
             if not (self.home / CAREFUL).exists():
                 raise
-            # It has exited after an unsafe import. This time, it tries each library first.
+            # The file CAREFUL means that the launcher has exited after an unsafe import. At its
+            # next start, it tries each library first.
             await self._ensure_started(request)
         return await self._fork_when_ready(link, request)
 
@@ -362,12 +380,15 @@ class WarmLauncher:
             answer = await _await_fork(connection)
             launcher = psutil.Process(answer.pid)
             os.utime(self.home)  # the time of its last use
+            # The new processes have the warm launcher's priority, limits and cgroup. Give them the
+            # job's before they get ``link``, and with it their first order.
             for pid in (answer.pid, answer.reaper):
                 # In a container, keep the limits, because the engine's options may set others.
                 copy_parent_settings(pid, with_limits=self.runtime.container is None)
                 if self._cgroups is not None:
                     self._cgroups.job.add(pid)
             socket.send_fds(connection, [b"."], [link.fileno()])
+            # Keep the connection open, because the reaper sends the exit code over it.
             return ForkedLauncher(launcher, socket.socket(fileno=os.dup(connection.fileno())))
 
 
@@ -437,7 +458,7 @@ async def _await_fork(connection: socket.socket) -> LauncherForked:
         case LauncherForked():
             return answer
         case LauncherRefused(reason):
-            if reason == OUTDATED:
+            if reason == OUTDATED:  # the node's packages have changed, so the job is not the cause
                 raise WarmStartError(reason)
             raise ImportMismatchError(reason)
         case LauncherImporting():

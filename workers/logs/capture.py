@@ -1,8 +1,8 @@
 """Capture the output of ranks: one thread reads their pipes, another writes one raw log file per
 rank and generation.
 
-- Secrets are masked first. Otherwise, bytes are stored unchanged and in order, with the time at
-  which we read them.
+- Secrets are masked first. Apart from that, bytes are stored unchanged and in order, with the time
+  at which we read them.
 - Only the second thread touches storage, so neither a flood of output nor hanging storage delays a
   heartbeat.
 - If QUEUE_BYTES of a rank's output wait for slow storage, the rank waits too. If storage accepts
@@ -117,6 +117,7 @@ class LogPump:
         stream = self._streams.get(rank)
         if stream is None:
             return ""
+        # Allow a longer queue than usual, so that slow storage does not hide the last lines.
         self._read_pipe(stream, limit=4 * PIPE_BYTES, queue_capacity=QUEUE_BYTES + PIPE_BYTES)
         text = (bytes(stream.tail) + stream.masker.rest).decode("utf-8", "replace")
         return "\n".join(render_lines(text.removesuffix("\n"))[-TAIL_LINES:])
@@ -192,10 +193,12 @@ class LogPump:
 
     def _record_output(self, stream: _RankStream, data: bytes, is_queue_full: bool) -> None:
         """Remember the end of the masked output, and queue it. With a full queue, skip it."""
+        # This keeps the lines with which a library may end the rank.
         if stream.last_words is not None:
             stream.last_words.feed(data, time.time())
         stream.tail += data
         if len(stream.tail) > 2 * TAIL_BYTES:
+            # Drop the old states of progress bars first, or they would push out the real lines.
             stream.tail = bytearray(without_overwritten(stream.tail)[-TAIL_BYTES:])
         if is_queue_full:
             stream.skipped_bytes += len(data)
@@ -235,6 +238,7 @@ class LogPump:
             for stream in list(self._unstored_streams):
                 while stream.queue:
                     self._store_oldest_entry(stream)
+                # Look again under the lock, because the reading thread may have queued more.
                 with stream.lock:
                     if not stream.queue:
                         self._unstored_streams.discard(stream)
@@ -243,6 +247,7 @@ class LogPump:
 
     def _store_oldest_entry(self, stream: _RankStream) -> None:
         data, skipped_bytes, printed_at_ns = stream.queue.popleft()
+        # From this time, the reading thread sees whether storage hangs.
         self._writing_since = time.monotonic()
         try:
             stream.parts.write(data, skipped_bytes, printed_at_ns)

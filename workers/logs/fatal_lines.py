@@ -57,7 +57,8 @@ class FatalLineBuffer:
         search_from = max(0, len(self._last_bytes) - BYTES_AFTER)
         for marker in self._markers:
             index = text.rfind(marker, search_from)
-            if index >= 0 and marker is _RAISED:  # it counts only at the end of a traceback
+            # The marker "Error: " is common, so it counts only as the last line of a traceback.
+            if index >= 0 and marker is _RAISED:
                 exceptions = _EXCEPTION.finditer(text, search_from)
                 index = max((match.start() for match in exceptions), default=-1)
             if index < 0:
@@ -65,6 +66,7 @@ class FatalLineBuffer:
             line_start = max(text.rfind(b"\n", 0, index), text.rfind(b"\r", 0, index)) + 1
             start = max(line_start, index - BYTES_BEFORE)
             position = text_position + index
+            # If we have seen this very marker before, it keeps the time of its first sighting.
             earlier = self._line_by_marker.get(marker)
             printed_at = earlier.at if earlier and earlier.position == position else now
             line = text[start : index + BYTES_AFTER]
@@ -78,6 +80,7 @@ class FatalLineBuffer:
 
         ``step_at``: when the rank finished its last step.
         """
+        # A line did not end the rank if it is old, or if the rank finished a step well after it.
         since = max(failed_at - RECENT_S, (step_at or 0.0) - SURVIVED_S)
         lines = (
             line

@@ -54,6 +54,7 @@ class RemoteLogParts:
             part = self._parts[-1]
             is_full = len(part.data) + len(part.times) >= SMALL_PART_BYTES
             if data and is_full:
+                # Skip the output if too many parts wait for storage, or the numbers have run out.
                 is_last_number = part.number == 1
                 if len(self._parts) >= WAITING_PARTS or is_last_number:
                     self._skipped_bytes += len(data)
@@ -83,6 +84,7 @@ class RemoteLogParts:
             # The times go first, so that a reader that sees the bytes also finds their time.
             folder.write(f"{name}.{part.number}{SUFFIX}", [times])
             folder.write(f"{name}.{part.number}", [data])
+            # We keep KEPT_PARTS parts, so each new one pushes out the oldest, with a higher number.
             is_new_part = part.stored_bytes < 0
             expired_number = part.number + KEPT_PARTS
             if is_new_part and expired_number <= FIRST_PART_NUMBER:

@@ -76,7 +76,8 @@ class LogParts:
         is_disk_short = self._stored_bytes > max(MIN_PART_BYTES, self._measure_free_bytes())
         if not self._stored_bytes:
             return
-        # If ``_drop_older`` succeeds, it has already begun a new part.
+        # On a short disk, first try to delete the older part. If ``_drop_older`` succeeds, it has
+        # already begun a new part.
         if is_full or (is_disk_short and not self._drop_older()):
             self._rotate()
 
@@ -133,10 +134,12 @@ class LogParts:
 
     def _rotate(self) -> None:
         """Let the newest part replace the older one, and begin a new part."""
+        # Prepare the new part under a temporary name, so that a failure leaves the old ones alone.
         new_name = f"{self._newest_name}.new"
         new_fd = self._open(new_name)
         try:
             os.ftruncate(new_fd, 0)
+            # The new part's first line counts all dropped output. Our own marks are not output.
             dropped = self._dropped_bytes
             older_bytes = self._folder.size(self._older_name)
             if older_bytes is not None:

@@ -26,6 +26,7 @@ def render_line(line: str) -> str:
     # Each carriage return begins a new state of the line. It covers the older ones up to its own
     # length, so we go backward, and add only what sticks out.
     for state in reversed(body.split("\r")):
+        # A state that clears the line hides all older ones.
         erases = "\x1b" in state and _ERASE.search(state) is not None
         if erases or len(state) > len(shown):
             shown += _split_into_cells(state)[len(shown) :]

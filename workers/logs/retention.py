@@ -53,10 +53,12 @@ def remove_old_logs(home: Path, ranks: Sequence[int], generation: int) -> None:
     for rank in ranks:
         remaining_bytes = RANK_BYTES - 2 * PART_BYTES  # the new generation may fill both its parts
         log = f"rank-{rank}.log"
+        # Beside a log lie its times, and its older part ".1" with that part's times.
         companion_files = [log + suffix for suffix in (SUFFIX, f".1{SUFFIX}", ".1")]
         for _, folder in earlier:
             size = sum(folder.size(name) or 0 for name in (log, *companion_files))
             remaining_bytes -= size
+            # A log that is no larger than our note has already been removed, or would free nothing.
             if remaining_bytes < 0 and size > len(REMOVED_NOTE):
                 with folder.open(f"{log}.new", "wb") as new:
                     new.write(REMOVED_NOTE)

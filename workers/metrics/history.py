@@ -8,6 +8,9 @@
 - Beyond MAX_SEGMENTS, the oldest are merged into buckets. The ``.merged`` file is named after the
   last of them, and hides all before it.
 - These are rank 0's. The last rank has its own in ``metrics/last``.
+
+A *span* is the range of steps that one segment contributes. A *bucket* is one point that stands for
+2**level steps. Besides all its points, a segment stores a *summary* of them in few buckets.
 """
 
 from __future__ import annotations
@@ -144,6 +147,7 @@ class SegmentStore:
         metrics = _read_segment(self._folder.url, files[-1], summary=False).series
         if not metrics:
             return None
+        # Use the metric that reaches the furthest step.
         points = max(metrics.values(), key=lambda series: series[-1, STEP])
         durations_s = np.diff(points[:, TIME]) / np.diff(points[:, STEP]).clip(1)
         step_s = float(np.median(durations_s)) if len(durations_s) else 0.0
@@ -197,6 +201,7 @@ class SegmentStore:
         We read only a segment's summary, unless its buckets are wider than those of the result.
         """
         summaries = self._read_summaries(spans)
+        # First, the summaries show which metrics there are, and how wide their buckets must be.
         pieces = defaultdict[str, list[SeriesArray]](list)
         for summary in summaries:
             for name, series in summary.series.items():
@@ -208,6 +213,7 @@ class SegmentStore:
             name: SeriesDownsampler(points, choose_level(np.concatenate(pieces[name]), points))
             for name in sorted(pieces)
         }
+        # Then each span adds its summary, or its full points if the summary is too coarse.
         for span, summary in zip(spans, summaries, strict=True):
             is_too_coarse = any(
                 level > samplers[name].level
@@ -304,7 +310,7 @@ def _plan_spans(files: Sequence[StoredFile], first: int, last: int) -> list[_Seg
             spans.append(
                 _SegmentSpan(file, span_start, last, from_start, growing=file is files[-1])
             )
-            last = segment_start - 1
+            last = segment_start - 1  # earlier segments provide only the steps before this one
     return spans[::-1]
 
 

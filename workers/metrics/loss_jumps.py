@@ -3,6 +3,9 @@
 This is for resumes that stay unverified, for example after a resize, or if the weights are in no
 part. It knows losses by their names. The limits come from simulated trainings. After you change
 one, run the exhaustive test in ``test_loss_jumps.py``.
+
+A *stage* is one of several trainings in a job. We compare losses only within a stage. A series has
+a row for each point, with columns such as STEP and MEAN.
 """
 
 from __future__ import annotations
@@ -72,6 +75,7 @@ def find_jumps(
         after = select_stage_series(new, name, stage)[: max(WINDOWS)]
         resume_index = earlier[:, STEP].searchsorted(resume.step, side="right")
         before = earlier[:resume_index]
+        # The restart has undone these steps.
         lost = earlier[resume_index:]
         around_resume = np.concatenate([before[-MIN_VALUES_BEFORE:], lost, after])
         if not np.isfinite(around_resume[:, MEAN]).all():
@@ -110,6 +114,7 @@ def _find_return_to_start(
     # Leave out the steps near earlier resumes, or one wrong resume would excuse the next.
     distances_to_resumes = np.abs(history[:, STEP, None] - np.array(resume.earlier))
     is_undisturbed = (distances_to_resumes > NEAR_RESUME).all(axis=1)
+    # The narrow window gives an early answer. The wide one has less noise.
     for width in WINDOWS:
         if len(after) < width or len(before) < max(MIN_VALUES_BEFORE, 2 * width):
             break
@@ -122,7 +127,8 @@ def _find_return_to_start(
         had_fallen_clearly = gain > max(noise_limit, MIN_FALL_SHARE * abs(level_before))
         is_back_at_start = abs(level_after - start_level) < gain / 3
         if had_fallen_clearly and is_back_at_start:
-            # A loss that has gone back up before may do so again, whatever the resume did.
+            # A loss that has gone back up before may do so again, whatever the resume did. So once
+            # it had made half of its gain, it must never have come near its start again.
             has_fallen = np.logical_or.accumulate(levels < start_level - gain / 2)
             later_levels = levels[has_fallen & is_undisturbed[: len(levels)]]
             if (later_levels < start_level - gain / 3).all():

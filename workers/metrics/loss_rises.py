@@ -3,6 +3,9 @@
 A restarted schedule or a loss near zero may rise a hundredfold, but not above its start. The losses
 of GANs and RL are not calm. After you change a limit, run the exhaustive test in
 ``test_loss_rises.py``.
+
+A *level* is the median of a block of BLOCK values. A loss is *calm* if its levels rarely rise far
+above the lowest one so far. A *stage* is one of several trainings in a job.
 """
 
 from __future__ import annotations
@@ -59,6 +62,7 @@ class LossRiseWatch:
                 unseen = series[series[:, STEP].searchsorted(known_step) :]
                 new = select_stage_series({**metrics, name: unseen}, name, self._stage)
                 new = new[(new[:, STEP] > known_step) & np.isfinite(new[:, MEAN])]
+                # To limit the memory, keep only the first and the newest values.
                 remembered = _drop_middle(self._losses.get(name, EMPTY))
                 self._losses[name] = np.concatenate([remembered, new])
         for name in self._losses:
@@ -70,8 +74,9 @@ class LossRiseWatch:
     def _find_rise(self, name: str, known_step: float) -> LossRise | None:
         """Return the first rise of this loss that the steps after ``known_step`` have proved.
 
-        A rise is LASTING high levels in a row, after all losses had been calm and this one had
-        fallen.
+        A rise is HIGH_LEVELS high levels in a row, after all losses had been calm and this one had
+        fallen. ``bad_step`` is the step that proves it, and ``good_step`` the last one whose
+        weights still gave a low loss.
         """
         series = self._losses[name]
         if len(series) < (LEVELS_BEFORE + HIGH_LEVELS) * BLOCK:
@@ -83,6 +88,7 @@ class LossRiseWatch:
             ABOVE_LOWEST * lowest_so_far, max(ABOVE_START * start_level, NEAR_ZERO)
         )
         is_high = levels > high_limit
+        # The blocks that are high, although the block before them is not.
         turns_high = np.flatnonzero(is_high[1:] & ~is_high[:-1]) + 1
         for first in turns_high:
             end = first + HIGH_LEVELS

@@ -3,6 +3,10 @@
 It does so in a thread, which may hang with that storage. Values stay in the buffer until their
 segment is full. Until then, each flush rewrites that segment, because object stores cannot append.
 So the buffer holds all state, and a new agent continues where a killed one stopped.
+
+A *buffer* is a ring in shared memory. Rank 0 and the last rank each fill one in each generation. A
+*segment* is a file of the history. On the way, two checks see the losses: ``check`` looks for a
+jump after a resume, and a *watch* looks for a lasting rise.
 """
 
 from __future__ import annotations
@@ -164,6 +168,8 @@ class MetricRecorder:
         """Flush regularly until ``close``. Then flush the rest, and close the buffers."""
         while not self._close_deadline:
             has_begun_segment = self._try_flush()
+            # Flush sooner at the start and after a full segment, or a very fast loop could fill its
+            # buffer.
             is_busy = has_begun_segment or not self._buffers
             self._wake.wait(BUSY_FLUSH_S if is_busy else FLUSH_S)
             self._wake.clear()
@@ -204,17 +210,20 @@ class MetricRecorder:
         newest_generation = max((generation for generation, _ in buffers), default=0)
         has_begun_segment = False
         for generation, buffer in buffers:
+            # A segment begins with a buffer's first step, and after each full segment.
             is_first_flush = buffer.stored_count < 0
             if is_first_flush and buffer.read_header()[FIRST_STEP] > 0:
                 has_begun_segment = True
             while self._store_segment(generation, buffer):
                 has_begun_segment = True
+            # Its ranks have ended, so this buffer is complete. ``drain`` has already removed its
+            # files, and their names may belong to the next attempt by now.
             if generation < newest_generation and not self._is_draining:
                 with self._lock:
                     buffer.path.unlink(missing_ok=True)
                     os.close(self._buffers.pop((generation, buffer.is_last_rank)).descriptor)
         self.check.compare(newest=newest_generation)
-        if has_begun_segment:
+        if has_begun_segment:  # there may be too many now, so merge the oldest
             for is_last_rank in {buffer.is_last_rank for _, buffer in buffers}:
                 SegmentStore(self._url, is_last_rank=is_last_rank).compact()
         return has_begun_segment
@@ -241,21 +250,27 @@ class MetricRecorder:
 
         Returns whether that segment is full, so that another one follows.
         """
+        # The counts run over all values that the rank has ever written. The freed ones are in full
+        # segments, and the held ones are still in the ring. ``first_step`` is 0 before any step.
         first_step, _, written_count, freed_count = buffer.read_header()
         held_count = written_count - freed_count
         is_header_valid = 0 <= held_count <= CAPACITY  # the script can overwrite it
         if not first_step or written_count == buffer.stored_count or not is_header_valid:
             return False
+        # Read one value more than a segment takes, which shows whether it is full.
         values = buffer.read_values(freed_count, min(held_count, MAX_POINTS + 1))
         is_full = len(values) > MAX_POINTS
         if is_full:
-            # Cut before the last step, so that it stays in one segment, unless it is the only one.
+            # Leave all values of the last step to the next segment, so that no step is split. Only
+            # a step that fills a segment by itself is cut.
             steps = values[:, 0]
             values = values[: steps.searchsorted(steps[-1]) or MAX_POINTS]
         names = [
             self._mask(name).encode()[:MAX_NAME_BYTES].decode(errors="ignore")
             for name in buffer.read_names(buffer.read_header()[NAMES])
         ]
+        # The first segment starts at the generation's first step, even if that has no values. So it
+        # replaces all steps that the restart has undone.
         segment_start = int(values[0, 0]) if freed_count else first_step
         metrics = _split_by_name(names, values)
         self._require_mounted()
@@ -280,6 +295,7 @@ class MetricRecorder:
 
         That is the case if a resumed generation ends without reporting a loss.
         """
+        # ``pending`` has the resumes whose check for a jump still waits for losses.
         resume = self.check.pending.get(generation)
         if resume is None:
             return
@@ -291,6 +307,7 @@ class MetricRecorder:
             names = SegmentStore(self._url, is_last_rank=is_last_rank).names()
             losses = [name for name in names if is_loss(name)][:MAX_LOSSES]
             if losses:
+                # Beginning a watch reads the history, and sets ``rise`` if that ends with one.
                 self._begin_watch(generation, is_last_rank, {*losses, STAGE}, resume.step + 1)
 
     def _begin_watch(
@@ -310,7 +327,8 @@ class MetricRecorder:
                     {name: slice_series(series, 0, last) for name, series in earlier.items()}
                 )
 
-            # We ignore a rise in the older steps: it may only be the gap in what we have read.
+            # ``earlier`` has only the job's first steps, and the last PAST_STEPS. The gap between
+            # them may look like a rise, so we ignore the result for the older half of those steps.
             add_steps_until(first_step - PAST_STEPS // 2)
             rise = add_steps_until(first_step - 1)
             if rise:
@@ -323,6 +341,7 @@ def _split_by_name(names: list[str], values: NDArray[np.float64]) -> dict[str, S
 
     A row of ``values`` has the step, the time, the index in ``names``, and the metric's value.
     """
+    # A stable sort groups the rows by metric, and keeps each group in the order of its steps.
     order_by_name = values[:, 2].astype(np.uint16).argsort(kind="stable")
     steps, times, name_indexes, readings = values.take(order_by_name, axis=0).T
     points = build_series(steps, times.clip(0, LATEST), readings)

@@ -1,6 +1,7 @@
 """Compares the first losses after each resume with the job's history.
 
-It runs in the recorder's thread, so no rank waits for it.
+It runs in the recorder's thread, so no rank waits for it. A loss *jumps* if it is back at the value
+with which training began. The metric STAGE numbers the trainings of a job that has several.
 """
 
 from __future__ import annotations
@@ -58,7 +59,11 @@ class LossJumpCheck:
             self.pending[generation] = _PendingResume(spec, step)
 
     def add(self, generation: int, first_step: int, metrics: Mapping[str, SeriesArray]) -> None:
-        """Take all values that a generation has reported from ``first_step`` on."""
+        """Take all values that a generation has reported from ``first_step`` on.
+
+        Each call repeats the earlier values, so it replaces them. We keep only the first few of
+        each loss, which is all that the comparison needs.
+        """
         pending = self.pending.get(generation)
         # We ignore later segments, and a script that has restored nothing and starts over.
         if pending is None or first_step != pending.step + 1:
@@ -81,7 +86,9 @@ class LossJumpCheck:
     def compare(self, newest: int) -> None:
         """Compare the added values with the history, and forget the resumes that are decided.
 
-        Generations before ``newest`` report nothing more. Tries again next time if storage fails.
+        A resume is decided if a loss has jumped, if we have seen enough values, or if its
+        generation is older than ``newest``, and so reports nothing more. Tries again next time if
+        storage fails.
         """
         for generation, pending in [*self.pending.items()]:
             try:
@@ -107,15 +114,19 @@ class LossJumpCheck:
                 del self.pending[generation]
 
     def _find_jumps_in_history(self, generation: int, pending: _PendingResume) -> list[LossJump]:
+        """Return the jumps between the stored losses of earlier generations and the new ones."""
         spec = pending.spec
         history = SegmentStore(spec.storage_url, before=(spec.attempt, generation))
         starts = history.list_first_steps()
-        if not starts:  # a retry has a history of its own, and may train with other settings
+        # The first generation of a retry resumes without a history. We don't use that of the job
+        # that it retries, which may have trained with other settings.
+        if not starts:
             return []
         first_step = min(starts.values())
         unread_names = pending.new.keys() - pending.old.keys()
         if unread_names:
             pending.old |= read_around_resume(history, unread_names, first_step, pending.step)
+        # Each generation that began after the first step has resumed from the step before its own.
         earlier_resumes = [start - 1 for start in starts.values() if start > first_step]
         return find_jumps(pending.old, pending.new, ResumePoint(pending.step, earlier_resumes))
 

@@ -96,6 +96,7 @@ def decode_segment(read: Callable[[int], bytes], *, summary: bool) -> SegmentCon
     try:
         index = json.loads(_read_block(read, _MAX_INDEX))
         summary_block = _read_block(read)
+        # For each metric, the index has its name, its summary's level, and its numbers of points.
         counts = {
             name: int(summary_count if summary else full_count)
             for name, _level, summary_count, full_count in index
@@ -159,6 +160,7 @@ def _unpack(data: bytes, count: int) -> SeriesArray:
     _require(len(data) in (count * _VALUE_BYTES, count * _BUCKET_BYTES))
     if not count:
         return EMPTY
+    # ``_pack`` has stored byte 0 of all points, then byte 1, and so on. Get a row for each point.
     rows = np.frombuffer(data, np.uint8).reshape(-1, count).T.copy()
     # A row has two 8-byte differences, of the step and of the milliseconds, and then floats.
     steps_and_seconds = rows[:, :16].view("<i8").cumsum(axis=0) / (1, 1000)

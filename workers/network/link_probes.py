@@ -54,7 +54,7 @@ class _LinkProbe:
         if any(map(_is_connected, self._pending)):
             self.has_worked = True
             self.close()
-        if not self._pending:
+        if not self._pending:  # no probe is unanswered, so the silence starts over
             self._silent_since = now
         self.silent_s = now - self._silent_since
         with contextlib.suppress(OSError):

@@ -5,6 +5,11 @@
 To settle time is to add it to its buckets for good. That happens only once we know what it was
 spent on: a silence may end in a step or in a failure. The account is settled up to its ``until``.
 Each entry begins where the last one ended, so the buckets add up by construction.
+
+A generation is one start of all ranks. In the account, ``generation`` is the newest one whose start
+is settled, ``step`` its last settled step, and ``best_step`` the highest step so far, up to which
+steps count as repeated. A later stage is a training without snapshots that follows one with them. A
+rank has stepped down if it trains as it would without KeepStep.
 """
 
 from __future__ import annotations
@@ -54,6 +59,7 @@ def update_time_account(group: Group, now: float) -> Group:
         return group
     if group.ranks:
         first_rank = group.ranks[0]
+        # The start of this generation is not settled yet.
         if first_rank.generation > account.generation:
             account = _book_start(group, account, now)
         if first_rank.generation == account.generation:  # its start is settled, maybe just now
@@ -72,7 +78,8 @@ def _book_training(group: Group, account: TimeAccount, now: float) -> TimeAccoun
     """Settle a generation's finished steps, and the pauses that no step will report."""
     account = _book_steps(group, account, now)
     for restart in group.generation.rank_restarts:
-        # Unlike a dead serving rank, a frozen one holds up the others.
+        # A serving rank, such as a parameter server, has restarted alone. A dead one costs no time,
+        # but a frozen one holds up the others, so that time counts as recovery.
         if restart.incident.cause == FailureCause.HANG:
             account = _settle(account, restart.decided_at, now, {Bucket.RECOVERY: 1.0})
     is_ending = group.stage is CoordinatorState.ENDING
@@ -86,6 +93,9 @@ def _add_drill_time(group: Group, account: TimeAccount) -> TimeAccount:
     """Add the newly lost time to ``drill_s`` if the failure that has caused it was a drill.
 
     ``account`` is the new one, and ``group`` still has the previous one.
+
+    A drill is a fault that was injected on purpose. The time is attributed to the newest incident
+    up to ``account.until``.
     """
     lost_buckets = (Bucket.RECOVERY, Bucket.REPEATED_STEPS)
     lost_s = sum(
@@ -181,10 +191,12 @@ def _book_start(group: Group, account: TimeAccount, now: float) -> TimeAccount:
     """
     ranks = group.ranks
     generation = group.ranks[0].generation
+    # The gap is the time in which no generation worked: a start-up, a recovery or a move.
     gap_bucket = _classify_gap(group, account, generation)
     stepped = [rank for rank in ranks if rank.first_step_at]
     first_to_step = min(stepped, key=lambda rank: rank.first_step_at or now, default=None)
-    # The gap ends when that rank was ready to train, or without one, when the last rank was.
+    # The gap ends when the first rank to finish a step was ready to train. If no rank has finished
+    # one, it ends when the last rank was ready.
     deciding_ranks = (first_to_step,) if first_to_step else ranks
     ready_at = max(rank.restored_at or rank.started_at or 0.0 for rank in deciding_ranks)
     account = _settle(account, ready_at, now, {gap_bucket: 1.0})
@@ -192,6 +204,7 @@ def _book_start(group: Group, account: TimeAccount, now: float) -> TimeAccount:
         return _book_unmeasured(group, account, now)
     bucket = Bucket.FIRST_STEP if gap_bucket is Bucket.STARTUP else gap_bucket
     account = _settle(account, first_to_step.first_step_at or now, now, {bucket: 1.0})
+    # KeepStep has restored this step, or the script has loaded it from its own checkpoint.
     restored_step = first_to_step.restored or first_to_step.loaded_step or 0
     best_step = max(account.best_step, restored_step)
     account = replace(account, generation=generation, best_step=best_step, times={})
@@ -199,16 +212,22 @@ def _book_start(group: Group, account: TimeAccount, now: float) -> TimeAccount:
 
 
 def _book_unmeasured(group: Group, account: TimeAccount, now: float) -> TimeAccount:
-    """Settle a generation that has ended without a step as unmeasured, if its script has none."""
+    """Settle the run time of a generation that has ended without a step, as unmeasured.
+
+    That is for scripts that show no steps at all. Nothing is settled while the generation runs,
+    because a step may still come.
+    """
     ranks = group.ranks
     generation = group.ranks[0].generation
     is_running = generation == group.generation.number and group.stage in RANKS_RUN
     if is_running:
         return account
-    # If the script has made steps before or was about to, this was just a start that failed.
+    # A script that reports steps has only failed to start if it has made steps before, or if a rank
+    # has restored its state and then not succeeded. That time is left to the next start's gap.
     was_cut_short = any(rank.exit_code != 0 and rank.restored_at is not None for rank in ranks)
     if group.progress.reports_steps and (account.best_step or was_cut_short):
         return account
+    # The generation has worked until its failure, or else until its last rank ended.
     incidents = [each for each in _list_interruptions(group) if each.generation == generation]
     ended_at = incidents[0].at if incidents else max(rank.ended_at or now for rank in ranks)
     return replace(_settle(account, ended_at, now, {Bucket.UNMEASURED: 1.0}), generation=generation)
@@ -236,6 +255,8 @@ def _book_steps(group: Group, account: TimeAccount, now: float) -> TimeAccount:
 
     They may be repeated to verify a resume, repeated because they were lost, or new, in this order.
     Each kind gets a share of the time by its number of steps.
+
+    Only the time of the new steps is split further, into computing, communication and so on.
     """
     step, finished_at = _find_finished_step(group, now)
     if step <= account.step:
@@ -282,6 +303,9 @@ def _book_later_stage(
 
     We see at most the updates of rank 0's optimizer. They are not the job's steps, so their time is
     unmeasured, unless they provably repeat updates from before a restart.
+
+    There are three steps: settle the gap before this generation if that is still open, settle all
+    time as unmeasured if no updates are counted, or else split it into repeated and other updates.
     """
     rank = group.ranks[0]
     updates = group.ranks[0].updates
@@ -297,9 +321,12 @@ def _book_later_stage(
         account = replace(account, generation=rank.generation, step=later.after_step, times={})
     if updates is None:
         return _settle(account, now, now, {Bucket.UNMEASURED: 1.0})
+    # ``later_step`` is the last update that is settled. After a restart, that is the first one of
+    # this generation, which the gap includes.
     settled_generation, settled_step = account.later_step
     if settled_generation != rank.generation:
         settled_step = (later.resumed_step or 0) + 1
+    # Updates count as repeated only if we know from which one the stage has resumed.
     step_before_restart = 0
     if later.resumed_step is not None:
         step_before_restart = max(later.starts.step_before or 0, later.starts.highest_lost_step)
@@ -340,6 +367,7 @@ def _split_step_time(
     totals = [
         (rank.times, settled.get(rank.rank, StepTimes(0, 0.0))) for rank in ranks if rank.times
     ]
+    # Leave out the ranks that have reported no new time.
     totals = [(new, old) for new, old in totals if new.seconds > old.seconds]
     if not totals:
         return {Bucket.PRODUCTIVE: 1.0}
@@ -366,7 +394,11 @@ def _split_step_time(
 
 
 def _guess_pending_bucket(group: Group, account: TimeAccount) -> Bucket:
-    """Return the most likely bucket of the time that is not settled yet."""
+    """Return the most likely bucket of the time that is not settled yet.
+
+    The cases are, in this order: before the first launch, after a failure, before the generation's
+    first step, while its ranks are being stopped, and while they train.
+    """
     generation = group.generation.number
     has_launched = generation >= group.spec.first_generation
     if group.preparing and not has_launched and not group.spec.follows_failure:
@@ -379,6 +411,7 @@ def _guess_pending_bucket(group: Group, account: TimeAccount) -> Bucket:
     ranks = [rank for rank in group.ranks if rank.generation == generation]
     if not ranks or account.generation < generation:  # this generation has made no step yet
         gap_bucket = _classify_gap(group, account, generation)
+        # ``counted_step`` counts the optimizer's updates in a script that reports no steps.
         shows_steps = group.progress.reports_steps or group.progress.counted_step is not None
         if ranks and not shows_steps:
             return Bucket.UNMEASURED
@@ -390,6 +423,7 @@ def _guess_pending_bucket(group: Group, account: TimeAccount) -> Bucket:
     if group.later_stage:  # a training without snapshots, whose steps are not the job's
         return Bucket.UNMEASURED
     for rank in ranks:
+        # The script has announced what it does, such as an evaluation.
         if rank.phase in BUCKET_BY_PHASE:
             return BUCKET_BY_PHASE[rank.phase]
     if account.step < _last_verification_step(group, account):

@@ -4,6 +4,9 @@
 
 If the state is not in storage after SAVING, STOPPING follows, and the ranks restart in place.
 So the code after the script's loop never runs, and a preemption never costs a step.
+
+``membership.vacate`` is the request to give up nodes, and ``refusal`` why the group does not follow
+it. A rung is the step at which a sweep stops its jobs to compare them.
 """
 
 from __future__ import annotations
@@ -46,6 +49,7 @@ def refuse_early(group: Group, observation: GroupObservation, now: float) -> Gro
         return group
     if group.checkpointing.failures or observation.storage_hangs:
         return _refuse(group, now, "its last checkpoint could not be written")
+    # ``restores`` is the result of the last restore test, or None if there was none.
     if group.checkpointing.restores is False:
         return _refuse(group, now, "its last checkpoint failed the restore test")
     if lacks_snapshot_memory(observation):
@@ -69,7 +73,9 @@ def save_and_vacate(group: Group, observation: GroupObservation, now: float) -> 
     Otherwise, or if the request was withdrawn, train on.
     """
     save_result = save_final_checkpoint(group, observation, now) if group.may_hold_state else None
-    if isinstance(save_result, tuple):  # the actions of a save that is in progress
+    # A tuple has the actions of a save in progress. Otherwise the result is why the save has
+    # failed, or None if the state is stored.
+    if isinstance(save_result, tuple):
         return GroupDecision(group, save_result, "WritingFinalCheckpoint", now + REPEAT_S)
     problem = save_result
     checkpoints = group.stored.checkpoints
@@ -85,6 +91,7 @@ def save_and_vacate(group: Group, observation: GroupObservation, now: float) -> 
                 group, now, Outcome.STOPPED, Reason.PREEMPTED, group.membership.vacate.why
             )
         group = _refuse(group, now, problem)
+    # The group trains on: STOPPING leads to a restart on the same nodes.
     return replace(
         group.enter_stage(CoordinatorState.STOPPING, now),
         checkpointing=group.checkpointing.without_failed_final_save(),

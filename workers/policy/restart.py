@@ -1,8 +1,14 @@
 """PURE: decides what a coordinator does next.
 
 ``decide_group`` returns the new state, actions, a reason and when to look again. Actions are
-idempotent and repeated until their effect is visible. A generation starts only when no process of
-an earlier one is left on any node. An outcome never changes.
+idempotent and repeated until their effect is visible. A generation, which is one start of all
+ranks, begins only when no process of an earlier one is left on any node. An outcome never changes.
+
+``group.stage`` is what the coordinator is doing, and each stage has a handler. A handler returns a
+``GroupDecision``, or a ``Group`` in its next state, which is handled at once. ``group.since`` is
+when the stage began, ``group.recovery`` the open incident, and ``group.end`` the server's request
+to end. A verdict says what has failed and who is to blame. To vacate is to save and end, so that
+the nodes become free. ``lose_group`` ends only this attempt, and the server then starts another.
 """
 
 from __future__ import annotations
@@ -142,7 +148,8 @@ FIRST_STEP_CHECK_S = 60.0  # the longest time between two decisions before the f
 
 def decide_group(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
     """Return the group's next state, and what to do now. ``now`` is Unix time in seconds."""
-    # Record what has happened since the last decision.
+    # Record what has happened since the last decision: shutdowns of nodes, the ranks' reports,
+    # granted and lost nodes, finished checkpoint tasks, and the checks of replicas and resumes.
     before, observation = follow_shutdowns(group, observation, now)
     group = _record_observation(before, observation, now)
     group = update_membership(group, observation, now)
@@ -150,7 +157,7 @@ def decide_group(group: Group, observation: GroupObservation, now: float) -> Gro
     group, new_tasks = apply_task_results(group, observation, now)
     group, naming_tasks = compare_replicas(group, observation, now)
     new_tasks += naming_tasks
-    # They count as running already.
+    # The new checkpoint tasks count as running already, so that the rules below wait for them.
     observation = replace(observation, tasks=observation.tasks.union(new_tasks))
     group = judge_resume(group, observation, now)
 
@@ -159,9 +166,10 @@ def decide_group(group: Group, observation: GroupObservation, now: float) -> Gro
     while isinstance(transition, Group):
         transition = _decide_transition(transition, observation, now)
 
-    # Add the work that goes on beside the stages.
+    # Add the work that goes on beside the stages. Each call may change the group, and add actions.
     group = warn_if_interrupted(before, transition.group, now)
     group, rank_restarts = advance_rank_restarts(group, now)
+    # Judge the resume again: if the group has just ended, no more results of the ranks will come.
     group = judge_resume(group, observation, now, is_over=group.stage is CoordinatorState.ENDED)
     group = complete_incidents(group)
     group, checkpoint_actions = decide_checkpointing(group, observation, now)
@@ -188,9 +196,12 @@ def _decide_transition(group: Group, observation: GroupObservation, now: float) 
     is_closed = group.stage in (CoordinatorState.CLOSING, CoordinatorState.ENDED)
     if has_new_request and not is_closed and not _end_must_wait(group, observation, now):
         group = replace(group, end=observation.end)
+    # NaN in the weights or a lasting rise of the loss may call for a rollback.
     divergence_result = handle_divergence(group, observation, now)
     if divergence_result is not None:
         return divergence_result
+    # The ranks have succeeded, but if their copies of the model differ, they may have to roll back.
+    # While they train, ``_decide_training`` checks this.
     if group.stage is CoordinatorState.FINISHING:
         repair = repair_replicas(group, now)
         if repair is not None:
@@ -201,6 +212,7 @@ def _decide_transition(group: Group, observation: GroupObservation, now: float) 
     ):
         group = end_idle_group(group, now)
     is_idle = group.stage in _BETWEEN_GENERATIONS
+    # The group must give up its nodes, and has no training ranks to pause, so it saves at once.
     if group.membership.should_vacate and is_idle and not _is_state_on_its_way(group):
         group = group.enter_stage(CoordinatorState.SAVING, now)
     if must_save_now(group, observation, now):  # a node shuts down
@@ -211,16 +223,20 @@ def _decide_transition(group: Group, observation: GroupObservation, now: float) 
         judge_launcher_crash(group, observation, now) if group.stage in _USES_LAUNCHERS else None
     )
     if crash is not None:
+        # In WARMING there are no ranks to restart, so the crash counts as a node that is not ready.
         if group.stage is CoordinatorState.WARMING:
             return handle_unready_nodes(group, observation, now, crash)
         return handle_failure(group, now, crash)
+    # A wait for storage comes before the stage's own rule.
     return await_storage(group, observation, now) or _HANDLERS[group.stage](group, observation, now)
 
 
 def _is_state_on_its_way(group: Group) -> bool:
     """Return whether new active nodes must first get the state before it can be saved.
 
-    If they are lost too and a copy holder has the state, that holder can save it.
+    ``has_just_changed`` means that the job has new nodes that have not trained yet. There is no
+    need to wait for them if they are lost too and only the copy holder, a machine with a backup of
+    the snapshots, has the state. That holder can save the state itself.
     """
     return group.membership.has_just_changed and not (
         group.depends_on_holder and group.membership.lost
@@ -228,13 +244,18 @@ def _is_state_on_its_way(group: Group) -> bool:
 
 
 def _end_must_wait(group: Group, observation: GroupObservation, now: float) -> bool:
-    """Return whether a request to save and end must wait until the active nodes have the state."""
+    """Return whether a request to save and end must wait until the active nodes have the state.
+
+    Right after a change of nodes, the new ones have no snapshots to write as a checkpoint. The
+    request waits for at most SETTLE_S.
+    """
     request = observation.end
     if request is None:
         return False
     membership = group.membership
     is_cancel = not request.will_resume
-    if is_cancel:  # it does not wait for what may take very long
+    # A cancel waits neither for a long outage of storage nor for nodes that will not come.
+    if is_cancel:
         if group.storage_wait is not None and now - group.storage_wait.since > SHORT_OUTAGE_S:
             return False
         if membership.lost and not membership.spares and choose_active_nodes(group, now) is None:
@@ -261,18 +282,27 @@ def _is_recorded(group: Group, note: AgentEvent) -> bool:
 
 
 def _record_observation(group: Group, observation: GroupObservation, now: float) -> Group:
-    """Record the nodes' notes as events, and keep what their rank reports show."""
+    """Record the nodes' notes as events, and keep what their rank reports show.
+
+    A note is a message from an agent for the user. It is dropped if it says nothing new.
+    """
     # A stall of the coordinator must not use up the stage's time limits.
     group = replace(
         group, since=group.since + observation.lapse_s, fence=max(group.fence, observation.fence)
     )
     for note in observation.notes:
+        # Skip a suspicious jump of a metric at a resume that has been verified since, and removed
+        # files that another node has just reported.
         if is_needless_jump(group, note) or is_known_cleaning(group, note, now):
             continue
+        # ``again``: an earlier coordinator may have recorded this note already.
         if not (note.again and _is_recorded(group, note)):
             group = group.with_event(now, note.reason, note.text, note.rank, note.generation)
+    # The last step in the stored metrics corrects the figures of the open incident.
     group = remember_last_step(group, observation.last_step)
     group = set_preparing(group, _describe_preparation(group, observation), now)
+    # With roles, some ranks only serve the others, like parameter servers. Their last reports stay
+    # if no new ones have come.
     if group.spec.roles:
         reports = list_rank_reports(group, observation, serving=True)
         serving = tuple(mark_ended_if_raised(rank, now) for rank in reports)
@@ -281,17 +311,26 @@ def _record_observation(group: Group, observation: GroupObservation, now: float)
 
 
 def _record_training_ranks(group: Group, observation: GroupObservation, now: float) -> Group:
-    """Keep the newest reports of the training ranks, and update the job's progress from them."""
+    """Keep the newest reports of the training ranks, and update the job's progress from them.
+
+    ``counted`` steps are optimizer updates that KeepStep counts in a script that reports no steps.
+    They are tracked apart from ``best_step``, because they say nothing about saved state.
+    """
     ranks = list_rank_reports(group, observation)
     if not ranks:
         return group
     updated = follow_reporting(group, ranks)
-    if updated is not group:  # the script has begun or ceased to report steps, which changes them
+    # The script has begun or ceased to report steps. That decides whether ``list_rank_reports``
+    # drops counted steps, so list the reports again.
+    if updated is not group:
         group = updated
         ranks = list_rank_reports(group, observation)
     group = finish_rollback(replace(group, ranks=ranks))
-    group = remember_start(group, now)  # it needs the progress from before these reports
+    # Judge whether this start has resumed or started over. That needs the progress from before
+    # these reports, so it comes before ``best_step`` is updated.
+    group = remember_start(group, now)
     group = report_nonfinite(group, ranks, now)
+    # Stop waiting for failed code to run again once all ranks are past its step.
     group = settle_errors(group, now)
     reported_steps = [rank.step for rank in ranks if rank.step and not rank.counted]
     best_step = max([*reported_steps, group.progress.best_step or 0]) or None
@@ -299,6 +338,8 @@ def _record_training_ranks(group: Group, observation: GroupObservation, now: flo
     longest_pause_s = max([group.progress.longest_pause, *pauses_s])
     group = remember_counted(group, ranks)
     group = group.with_progress(best_step=best_step, longest_pause=longest_pause_s)
+    # Track a training without snapshots that follows one with them. This needs the new
+    # ``best_step``.
     group = remember_later_stage(group, now)
     return remember_protection(group, now)
 
@@ -323,6 +364,7 @@ def _describe_preparation(group: Group, observation: GroupObservation) -> str:
 
 def _decide_placing(group: Group, observation: GroupObservation, now: float) -> Transition:
     """Wait until the agents of all active nodes respond, for at most PLACING_S."""
+    # An agent has no status until its first answer, and ``missing_since`` while it is silent.
     silent = [
         agent
         for agent in observation.agents
@@ -343,6 +385,7 @@ def _decide_warming(group: Group, observation: GroupObservation, now: float) -> 
     End the attempt if a node reports a problem, loses its agent, or takes too long.
     """
     lost_agents = list_lost_agents(observation, now)
+    # A lost agent gets AGENT_RETURN_S to be replaced.
     if lost_agents and now - group.since > AGENT_RETURN_S:
         text = f"the agent on node {group.place(lost_agents[0].index).label} was lost"
         return lose_group(group, now, Reason.NODE_LOST, text)
@@ -369,6 +412,7 @@ def _start_generation(group: Group, observation: GroupObservation, now: float) -
 
     It begins by locating the state to restore.
     """
+    # Remember each agent's process. If another one answers later, the agent has restarted.
     incarnations = {
         agent.index: agent.status.incarnation for agent in observation.agents if agent.status
     }
@@ -387,9 +431,12 @@ def _decide_launching(group: Group, observation: GroupObservation, now: float) -
     start_failure = judge_start_problem(group, observation, now)
     if start_failure is not None:
         return handle_failure(group, now, start_failure)
+    # Nodes that still copy the script's files get more time.
     copying_s = group.spec.timeouts.prepare_s if is_copying_files(observation) else 0.0
     if now - group.since > LAUNCH_S + copying_s:
         return handle_failure(group, now, launch_timeout_verdict(now))
+    # The ranks report when they finish ``first_new_step``, which no earlier generation has reached.
+    # That ends the recovery. ``counted_step`` stands in for a script that reports no steps.
     best_step = group.progress.best_step or group.progress.counted_step or 0
     first_new_step = max(best_step, group.restore.reached_step) + 1
     launch = LaunchGeneration(generation, group.restore, first_new_step)
@@ -408,28 +455,36 @@ def _decide_training(group: Group, observation: GroupObservation, now: float) ->
         return GroupDecision(
             group, (TerminateRanks(group.generation.number),), "EndRequested", now + end.grace_s
         )
+    # The job fails if a restart would keep less than its ``restart.min_protection`` demands.
     low_protection = judge_protection(group, ranks, now)
     if low_protection is not None:
         return handle_failure(group, now, low_protection)
+    # If the ranks' copies of the model differ, they may have to roll back.
     repair = repair_replicas(group, now)
     if repair is not None:
         return repair
+    # Ranks that only serve the others, such as parameter servers, can fail too.
     all_ranks = (*ranks, *list_needed_serving_ranks(group, ranks))
     node_failure = find_node_failure(group, observation, now)
     verdict = judge_failure(all_ranks)
     failed = (rank for rank in all_ranks if has_failed(rank))
-    # A lost node is the cause, unless a rank has failed for a reason of its own.
+    # A lost node is the cause, unless a rank has failed for a reason of its own. A secondary
+    # failure is that of a rank that has only lost a peer.
     if node_failure is not None and (verdict is None or all(map(is_secondary_failure, failed))):
         return handle_failure(group, now, correct_by_survivors(node_failure, group, observation))
+    # A planned move comes before the verdict, because its SIGTERM makes ranks exit.
     move_result = finish_move(group, observation, ranks, now)
     if move_result is not None:
         return move_result
     if verdict is None:
         return _decide_without_failure(group, observation, ranks, now)
+    # So far, ranks have only lost a peer. Wait briefly for that peer's own failure to be reported.
     if has_only_secondary_failures(all_ranks):
         deadline = _compute_cause_deadline(observation, verdict.at)
         if now < deadline:
             return GroupDecision(group, (), "WaitingForCulprit", deadline)
+    # Before the script is blamed, check two other causes: failing storage, and a checkpoint of the
+    # script's own that may be half-written.
     storage_result = blame_storage(group, observation, now, verdict)
     if storage_result is not None:
         return storage_result
@@ -443,13 +498,15 @@ def _decide_without_failure(
     """Decide while no rank has failed: they may have finished, await their state, or train."""
     all_exited = len(ranks) == group.spec.world_size and all(rank.exit_code == 0 for rank in ranks)
     if has_started_small(group) and not all(rank.elastic for rank in ranks):
-        # The script has until it trains to say that it allows fewer nodes.
+        # The attempt has started on fewer nodes than requested. The script must allow that
+        # (``elastic``) by the time it trains or exits.
         is_training = (find_training_start(group, ranks, now) or math.inf) <= now
         if all_exited or is_training:
             why = "its script does not allow that; see `elastic` in `run.restore`"
             return end_undersized_group(group, now, why)
     if all_exited:
         return _handle_clean_exit(group, observation, ranks, now)
+    # Some ranks have never appeared in a report.
     if len(ranks) < group.spec.world_size and now - group.since > LAUNCH_S:
         return handle_failure(group, now, launch_timeout_verdict(now))
     return await_state(group, observation, now) or _watch_progress(group, observation, ranks, now)
@@ -464,14 +521,17 @@ def _watch_progress(
         storage_result = blame_storage(group, observation, now, hang.verdict)
         if storage_result is not None:
             return storage_result
+        # If only a serving rank, such as a parameter server, is frozen, it may restart alone.
         if hang.must_restart_all:
             return handle_failure(hang.group, now, hang.verdict)
         return restart_after_failure(hang.group, ranks, now, hang.verdict)
     group = hang.group
     actions: tuple[CoordinatorAction, ...] = hang.actions
+    # A staged checkpoint is a copy in shared memory. Free it once all ranks have restored.
     has_staged = any(agent.status and agent.status.staged for agent in observation.agents)
     if has_staged and can_unstage(group, ranks):
         actions = (UnstageCheckpoints(), *actions)
+    # The generation counts as training from its first new step on, which closes the open incident.
     if not group.generation.training:
         training_at = find_training_start(group, ranks, now)
         if training_at is not None and training_at <= now:
@@ -491,6 +551,9 @@ def _compute_cause_deadline(observation: GroupObservation, failed_at: float) -> 
 
     If an agent has not responded since the failure, its node may be lost. We then wait as long as
     it takes to notice that.
+
+    A silent agent counts as lost after AGENT_LOST_S. Large jobs have longer heartbeat intervals
+    than SHORTEST_S, so the difference is added.
     """
     wait_s = REAL_CAUSE_S
     if any(
@@ -504,6 +567,8 @@ def _handle_clean_exit(
     group: Group, observation: GroupObservation, ranks: tuple[RankReport, ...], now: float
 ) -> Transition:
     """After all ranks have exited with code 0, check ``success`` and store the outputs."""
+    # Ranks that went back to an older step to verify the resume must not end without the newest
+    # state.
     problem = find_wrong_ending(group)
     if problem:
         return abandon_repeat(group, now, problem)
@@ -517,6 +582,7 @@ def _handle_clean_exit(
     missing = tuple(
         name for name in spec.success.files if all(name in names for names in missing_by_node)
     )
+    # Not all nodes have reported their files, and one of those may have what is missing.
     if missing and len(missing_by_node) < spec.training_nodes:
         ended_at = max(rank.ended_at or now for rank in ranks)
         if now - ended_at <= FILES_S and not list_lost_agents(observation, now):
@@ -525,6 +591,7 @@ def _handle_clean_exit(
     incomplete_verdict = judge_success(ranks, spec.success.steps, missing, now)
     if incomplete_verdict is not None:
         return handle_failure(group, now, incomplete_verdict)
+    # The script has ended before we saw it train, so close the open incident now.
     if not group.generation.training:
         group = mark_training(group, ranks, now)
     return await_outputs(group, observation, now) or group.enter_stage(
@@ -559,12 +626,15 @@ def _decide_stopping(group: Group, observation: GroupObservation, now: float) ->
     # Don't restart over a broken link. It heals, or one of its nodes soon counts as lost.
     if list_link_failures(observation, now) and now - group.since < AGENT_RETURN_S:
         return GroupDecision(group, (), "WaitingForNetwork", now + REPEAT_S)
+    # Other nodes should train now, as when one is draining or has a fault.
     if needs_node_change(group, now):
         return group.enter_stage(CoordinatorState.REPLACING, now)
+    # All ranks have stopped. Note the time, which ends the phase "stop" of the incident.
     if group.recovery is not None and group.recovery.stopped_at is None:
         group = replace(group, recovery=replace(group.recovery, stopped_at=now))
     if group.history.not_before is not None and now < group.history.not_before:
-        # A pause must not use up the time in which a lost agent may return.
+        # This is the backoff after repeated failures. Time limits count from ``since``, so move it:
+        # the pause must not use up the time in which a lost agent may return.
         group = replace(group, since=group.history.not_before)
         return GroupDecision(group, (), "BackingOff", group.history.not_before)
     if not all(agent.status and agent.status.ready for agent in observation.agents):
@@ -573,7 +643,12 @@ def _decide_stopping(group: Group, observation: GroupObservation, now: float) ->
 
 
 def _decide_saving_stage(group: Group, observation: GroupObservation, now: float) -> Transition:
-    """Save the newest state, by the rule that fits the reason: an end, a lost node, or a vacate."""
+    """Save the newest state, by the rule that fits the reason for the save.
+
+    There are three: the group is ending, only the copy holder has the state of a lost node, or the
+    group gives up its nodes. It does the last for a preemption, or at a rung, the step where a
+    sweep compares its jobs.
+    """
     if group.end is not None or group.result.outcome is not None:
         return decide_saving(group, observation, now)
     if group.depends_on_holder and not (group.membership.should_vacate or is_at_rung(group)):

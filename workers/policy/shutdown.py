@@ -2,6 +2,10 @@
 
 Every ending saves the newest snapshot, unless a request forbids it. An outcome never changes.
 A group is ENDED only when none of its ranks runs on a reachable node.
+
+``group.end`` is the server's request to end, and ``group.since`` when the current stage began.
+``save_final_checkpoint`` returns a tuple of actions while it works, a text if it has failed, and
+None once the state is stored.
 """
 
 from __future__ import annotations
@@ -42,6 +46,7 @@ STOP_LIMIT_S = 120.0  # after this, removing the group must end the ranks
 
 def finish_group(group: Group, observation: GroupObservation, now: float) -> GroupDecision:
     """Save the final checkpoint after all ranks have exited with code 0, then report success."""
+    # Warn if restarts have skipped code in which the script had failed, such as an evaluation.
     group = settle_errors(group, now, has_finished=True)
     save_result = save_final_checkpoint(group, observation, now)
     if isinstance(save_result, tuple):  # the actions of a save that is in progress
@@ -64,16 +69,23 @@ def _finish_unsaved(group: Group, now: float, why: str) -> GroupDecision:
     group = _mark_unsaved(group, now, why)
     if group.storage_wait is None:
         return close_group(group, now, Outcome.SUCCEEDED, Reason.COMPLETED, message)
-    # A wait for storage was cut short. That is no success: the last steps must run again.
+    # The group was still waiting for its storage when the save was given up. That is no success:
+    # the last steps must run again, so the attempt ends as stopped if that was requested, else as
+    # lost.
     if group.end:
         return close_group(group, now, Outcome.STOPPED, Reason.STOPPED, message)
     return close_group(group, now, Outcome.LOST, Reason.STORAGE_UNAVAILABLE, message)
 
 
 def _warn_of_missing_steps(group: Group, now: float) -> Group:
-    """Warn if a successful job has shown no training, which may mean a wrong setup."""
+    """Warn if a successful job has shown no training, which may mean a wrong setup.
+
+    There are two cases. The spec names a trainer library, but no trainer ever ran. Or the job has
+    no step, no checkpoint and no check of its results.
+    """
     spec = group.spec
     progress = group.progress
+    # A trainer that has stepped down did run, but without KeepStep's snapshots.
     saw_trainer = progress.reports_steps or group.protection.has_stepped_down
     expects_trainer = FRAMEWORKS[spec.framework].base  # it is a trainer on top of a framework
     if expects_trainer and not saw_trainer:
@@ -93,6 +105,9 @@ def _warn_of_final_nan(group: Group, now: float) -> Group:
     """Warn if the last metrics are NaN, and no sample has shown valid weights since.
 
     A study's trial gets no warning, because it reports NaN as its result.
+
+    ``nonfinite_since`` is the step since which a rank's metrics are NaN or infinite, and
+    ``finite_step`` the last step at which a sample of its weights was valid.
     """
     ranks = [rank for rank in group.ranks if (rank.nonfinite_since or 0) > (rank.finite_step or 0)]
     if not ranks or group.spec.trial:
@@ -148,6 +163,8 @@ def decide_saving(group: Group, observation: GroupObservation, now: float) -> Gr
             return GroupDecision(group, save_result, "WritingFinalCheckpoint", now + REPEAT_S)
         if save_result is not None:
             group = _mark_unsaved(group, now, why=save_result)
+    # After a failure, the outcome was set before the save, and stays. Otherwise the group ends on
+    # request.
     if group.result.outcome is not None:
         return close_group(
             group, now, group.result.outcome, Reason(group.result.reason), group.result.message
@@ -159,6 +176,8 @@ def end_after_failure(
     group: Group, now: float, outcome: Outcome, reason: Reason, message: str
 ) -> GroupDecision:
     """End the group after a failure, and save its newest state first."""
+    # This sets the outcome and orders the kill. If memory may hold snapshots, the group then goes
+    # to SAVING instead of CLOSING.
     closed = close_group(group, now, outcome, reason, message)
     if group.may_hold_state:
         return replace(closed, group=closed.group.enter_stage(CoordinatorState.SAVING, now))
@@ -230,9 +249,11 @@ def lose_group(
 ) -> GroupDecision:
     """End the attempt as lost, so that the server starts another one.
 
-    If the nodes' memory may have a newer state than storage, it saves that first. ``saves`` asks
-    for that whatever the ``reason`` is.
+    It first saves the state in the nodes' memory if that may be newer than storage: when nodes that
+    have agents cannot start, or when a group that has trained gives up waiting for a lost or stuck
+    node. ``saves`` asks for that save whatever the ``reason`` is.
     """
+    # The open incident must say that another attempt follows.
     if group.recovery is not None:
         group = put_incident(
             group, replace(group.recovery.incident, action=FollowUp.RELAUNCH, action_reason=message)
@@ -256,7 +277,11 @@ def close_group(
 
 
 def _must_await_upload(group: Group, observation: GroupObservation, now: float) -> bool:
-    """Return whether the group must stay until an object store accepts the script's files."""
+    """Return whether the group must stay until an object store accepts the script's files.
+
+    It stays while a responding node retries an upload. A canceled job does not wait. Neither does
+    one whose nodes go away in any case, unless a shutdown still leaves time.
+    """
     request = observation.end or group.end
     is_canceled = request is not None and not request.will_resume
     must_free_nodes = group.membership.vacate is not None and group.membership.vacate.urgent
@@ -286,7 +311,8 @@ def decide_closing(group: Group, observation: GroupObservation, now: float) -> G
         for agent in observation.agents
         if agent.status and agent.index not in lost_nodes
     ]
-    # A final checkpoint that has failed has waited for stuck processes already.
+    # ``stuck`` processes have survived SIGKILL. Ignore them after AGENT_RETURN_S, or at once after
+    # a failed final checkpoint, which has waited for them already.
     ignores_stuck = waited_s > AGENT_RETURN_S or group.result.unsaved is not None
     all_stopped = all(status.stopped or (status.stuck and ignores_stuck) for status in statuses)
     if all_stopped or waited_s > STOP_LIMIT_S:

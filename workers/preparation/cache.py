@@ -101,7 +101,9 @@ class NodeCache:
                 with _closing(self._lock(f"{name}.make", fcntl.LOCK_EX, waiting)):
                     if self._read_mark(name) is None:  # another process may have made it meanwhile
                         self._make_folder(entry, make)
+            # Eviction goes by this time of the last use.
             os.utime(f"{entry.path}.complete")
+            # Lock the folder itself too, so that systemd-tmpfiles leaves it alone.
             entry = replace(entry, folder=os.open(entry.path, os.O_RDONLY | os.O_CLOEXEC))
             fcntl.flock(entry.folder, fcntl.LOCK_SH)
         except BaseException:
@@ -126,6 +128,7 @@ class NodeCache:
     @contextlib.contextmanager
     def changing(self, entry: CacheEntry) -> Iterator[None]:
         """Let a program change a folder that it keeps consistent by itself, such as uv's cache."""
+        # A mark without a size holds only for this boot, until the changes are on disk.
         self._write_mark(entry.path.name, size=None)
         try:
             yield
@@ -136,13 +139,15 @@ class NodeCache:
 
     def _flush_in_background(self, entry: CacheEntry, mark: dict[str, object]) -> None:
         """In the background, flush the folder to disk, record its size, and apply the limit."""
+        # Keep the folder locked until the flush is done, even if the entry is closed before.
         lock = os.dup(entry.lock)
         name = entry.path.name
 
         def settle() -> None:
             with _closing(lock):
                 size = _measure_disk_bytes(entry.path)
-                # Another mark means that a program has begun to change the folder again.
+                # A mark with a size says that the folder is on disk. Write none if the mark has
+                # changed, because then a program has begun to change the folder again.
                 if _flush_file_system(lock) and self._read_mark(name) == mark:
                     self._write_mark(name, size)
             self.evict()
@@ -173,7 +178,7 @@ class NodeCache:
             mark = self._read_mark(name)
             if mark is not None:
                 size = mark["bytes"]
-                if not isinstance(size, int):  # it is not on disk yet
+                if not isinstance(size, int):  # the mark gets its size only after the flush
                     size = _measure_disk_bytes(self.root / name)
                 complete_sizes[name] = size
         names.sort(key=lambda name: self._last_used_at(name) if name in complete_sizes else 0.0)

@@ -2,7 +2,9 @@
 
 A resolver misses that, because it sees only what the job requires. PURE.
 
-``installed`` always has the packages of the inherited environment, by canonical name.
+``installed`` always has the packages of the inherited environment, by canonical name. A
+*replacement* is the job's own version of such a package. The dependencies of the inherited version
+stay importable, and are *leftovers*.
 """
 
 from __future__ import annotations

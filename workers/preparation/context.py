@@ -126,7 +126,8 @@ class PreparationContext:
             self.activity = self.activity or "preparing"
             self.log(f"failed: {error}")
             done.set()
-            futures.wait([storing], STORE_LAST_S)  # the group ends when it learns of the failure
+            # Store the log before we raise, because the group ends when it learns of the failure.
+            futures.wait([storing], STORE_LAST_S)
             raise
         self.begin("")
         done.set()
@@ -154,7 +155,7 @@ class PreparationContext:
             log = self._log
             if log != self._stored_log and not self._closed:  # a closed job's folder may be gone
                 with contextlib.suppress(Exception):  # a log must not stop a job
-                    # The rest may be the start of a secret.
+                    # Leave out the end of the log if it may be the start of a secret.
                     safe_length = self._mask.maskable_length(log)
                     text = self._mask.data(log[:safe_length])
                     open_folder(self.spec.storage_url).child(PREPARATION_LOGS).write(
@@ -215,7 +216,8 @@ class PreparationContext:
     ) -> tuple[int, str]:
         """Run a program, and return its exit code and the end of its output.
 
-        ``quiet``: don't log. Raises like ``check``, OSError.
+        ``quiet``: don't log. ``prefix``: a command that runs it in a container. Raises
+        CannotPrepare after ``close`` or at the time limit, and OSError.
         """
         if not quiet:
             self.log(f"$ {shlex.join([os.path.basename(command[0]), *command[1:]])}")
@@ -239,6 +241,7 @@ class PreparationContext:
                     if not quiet:
                         self._append_to_log(chunk)
             finally:
+                # End the children that the program has left, and after an error the program too.
                 with contextlib.suppress(ProcessLookupError):
                     os.killpg(process.pid, signal.SIGKILL)
         return process.returncode, output.decode(errors="replace")
@@ -254,6 +257,7 @@ class PreparationContext:
             chunk = os.read(pipe, 1 << 16)
             if chunk:
                 return chunk
+            # The pipe is closed, so ``select`` no longer waits. Wait for the process instead.
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(CHECK_S)
         return b"" if process.poll() is None else None

@@ -7,6 +7,9 @@ The node's own environment is never changed.
 
 The build sees no other file of the job, and of its variables only secrets and indexes. So the key
 can cover all that it depends on.
+
+The *lock* has the exact versions of the job's packages. A runtime that *inherits* also sees the
+packages of the Python that it builds on. ``setup`` is the job's own command for the build.
 """
 
 from __future__ import annotations
@@ -67,15 +70,18 @@ def prepare_runtime(
         preparation.log(warning)
     key = _compute_cache_key(preparation, uv, runtime, locked, interpreter)
     build = partial(_build_environment, preparation, uv, runtime, locked, interpreter)
-    # If an environment is spoiled, we build the next one, because other jobs may still use it.
+    # A cached environment may have been changed, or be too old. Other jobs may still use it, so we
+    # leave it alone, and build a new one under the next number.
     for number in itertools.count():
         entry = preparation.use_cache_entry(f"env-{key}-{number}", "its runtime", build)
         if _is_intact(entry.path):
             break
         entry.discard()
     folder = preparation.keep(entry)
+    # The lock does not cover what ``setup`` installs, so compare the result with other nodes.
     if runtime.setup:
         _require_same_packages(preparation, (folder / PACKAGES).read_text())
+    # Only one node warns the user about conflicts with the inherited packages.
     if runtime.inherits and is_first:
         replaced = _describe_replaced(
             interpreter, folder / f"venv/lib/python{interpreter.minor}/site-packages"
@@ -98,6 +104,7 @@ def _describe_replaced(base: BaseInterpreter, site: Path) -> list[str]:
     )
     if not modules:
         return []
+    # This interpreter sees only ``site``, so it reports the versions that the job has there.
     job_interpreter = BaseInterpreter(base.path, base.version, (str(site),), modules)
     return [
         (
@@ -221,7 +228,7 @@ def _build_environment(
     venv = folder / "venv"
     code = folder / "code"
     code.mkdir()
-    end_search_at(folder)
+    end_search_at(folder)  # uv must not take settings from the folders above
     bundle.unpack_bundle(preparation.spec.bundle_url, code, locked.sources)
     uv.run(
         "venv",
@@ -234,6 +241,8 @@ def _build_environment(
         what="runtime: cannot create the environment",
     )
     site = venv / f"lib/python{interpreter.minor}/site-packages"
+    # Ranks use the node's own KeepStep. The .pth file lets its startup hooks load even if a script
+    # replaces PYTHONPATH.
     (site / "keepstep").symlink_to(KEEPSTEP)
     (site / "keepstep-hooks.pth").write_text(PATH_LINE)
     if runtime.inherits:
@@ -249,11 +258,13 @@ def _build_environment(
         _add_scripts(venv, interpreter)
     if runtime.setup:
         _run_setup(preparation, uv, runtime, locked, interpreter, folder, env)
+    # Jobs share the environment, so their ``pip`` may only look at it.
     read_only_pip = (
         f'case $1 in list|show|freeze|check) exec {shlex.quote(uv.program)} pip "$@";; esac; '
         f"echo {READ_ONLY} >&2; exit 1"
     )
     _write_pip(venv, read_only_pip)
+    # With this list, later jobs check that the environment is still intact.
     (folder / PACKAGES).write_text(_list_packages(folder))
     _make_read_only(folder)
 
@@ -312,8 +323,10 @@ def _run_setup(
     set_writable(folder, writable=True)  # copies keep the modes of uv's cache
     program = shlex.quote(uv.program)
     packages_before = set(_list_packages(folder).split())
+    # While the setup runs, its ``pip`` and ``uv`` are our uv.
     _write_pip(folder / "venv", f'exec {program} pip "$@" {" ".join(uv.pip_options)}')
     _write_program(folder / "venv/bin/uv", f'exec {program} "$@"')
+    # uv must keep the versions in pinned.txt, and must not install the names in inherited.txt.
     versions = {package["name"]: package.get("version") for package in locked.packages}
     (folder / "pinned.txt").write_text(
         "".join(f"{name}=={version}\n" for name, version in versions.items() if version)
@@ -337,6 +350,7 @@ def _run_setup(
         hint = "; it sees only the files and folders that it names" if lacks_file else ""
         raise UnusableJob(f"{error}{hint}") from None
     (folder / "venv/bin/uv").unlink()
+    # The setup may add packages, but the locked ones must stay.
     lost_packages = sorted(packages_before - set(_list_packages(folder).split()))
     if lost_packages:
         raise UnusableJob(

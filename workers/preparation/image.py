@@ -1,6 +1,7 @@
 """Prepares the containers of ``runtime.image``.
 
-The job's environment builds on the image's Python, so the image needs nothing of ours.
+The job's environment builds on the image's Python, so the image needs nothing of ours. The *engine*
+is Podman, Docker or Apptainer.
 
 <cache>/image-<key>/python.json    what the image's Python says about itself
 <cache>/image-<key>/packages       the metadata of its packages
@@ -113,7 +114,8 @@ def open_image(preparation: PreparationContext, runtime: RuntimeSpec) -> ImagePy
     """
     assert runtime.image is not None
     engine = _find_engine(preparation, runtime.image)
-    # The engine outlives the job's mark and its folder for temporary files, so it gets neither.
+    # The engine outlives the job's processes and its folder for temporary files. So it gets neither
+    # the variable by which we find and kill those processes, nor the job's TMPDIR.
     engine_env = {
         name: value
         for name, value in preparation.env.items()
@@ -134,13 +136,15 @@ def open_image(preparation: PreparationContext, runtime: RuntimeSpec) -> ImagePy
             "because that path has a colon or a comma"
         )
     visible_paths = [*mounts, *inputs]
+    # Keep the node's variables out if they would hide the image's, or name a path that it lacks.
     job_names = [*preparation.spec.env, *preparation.secrets]
     hidden = container_engines.hidden_variables(
         preparation.env, python.env, job_names, visible_paths
     )
     command = engine.command(image, python.path, mounts, _list_devices(preparation), inputs)
     container = ContainerCommand(command, engine_env, hidden, sorted({*mounts, *inputs.values()}))
-    # The job's ``env`` is expanded with what a container would get without it.
+    # References in the job's ``env``, such as $PATH, mean what a container would see without that
+    # ``env``. So we also need the hidden variables for a job that sets none.
     hidden_before_job = container_engines.hidden_variables(
         preparation.env, python.env, job_names=(), mounts=visible_paths
     )
@@ -198,10 +202,12 @@ def _choose_mounts(preparation: PreparationContext) -> dict[str, bool]:
         tmp = tmp.parent
     writable = [
         preparation.cache.root,
+        # The job's folder. With an object store, it is a temporary one.
         local_path(spec.storage_url) or user_folder(USERS_TMP) / spec.job_id,
         tmp,
         user_folder(SHM),
     ]
+    # uv runs in the container too, and needs the files that the node's index settings name.
     index_paths = [
         word
         for name in ("SSL_CERT_FILE", "UV_CONFIG_FILE", "UV_FIND_LINKS")
@@ -300,6 +306,7 @@ def _describe_python(images: ImagePuller, runtime: RuntimeSpec, image: str, fold
         )
         if code == 0:
             return
+        # Try the next name only if the image lacks this program.
         if not _NO_PROGRAM.search(output):
             reason = " ".join(output.split())[-1000:] or f"exit code {code}"
             raise CannotPrepare(f"runtime.image: {NOT_STARTED}: {reason}")

@@ -1,6 +1,7 @@
 """Gets a job's image onto the node.
 
-The first ``image.json`` in the job's folder decides which one, for all nodes and attempts.
+A tag may move to another image while a job runs. So the first node writes a *pin*, ``image.json``
+in the job's folder, which decides the image for all nodes and attempts.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class ImagePuller:
 
     def _pin_newest(self, name: str) -> ImagePin:
         """Return a pin for what ``name`` means now. If a pull fails, use the node's own copy."""
-        if name.startswith("/"):
+        if name.startswith("/"):  # a .sif file of Apptainer
             return ImagePin(name, _identify_sif_file(name), [])
         if self.engine.name == APPTAINER:
             if "@" not in name:
@@ -92,6 +93,7 @@ class ImagePuller:
         if "@" in name and (pin := self._inspect(name, with_registry(name))):
             return pin
         pull_error = self._pull(name)
+        # An image that was built on the node may have no registry in its name.
         pin = self._inspect(name, name if pull_error else with_registry(name))
         if pin is None:
             raise pull_error or CannotPrepare(
@@ -103,6 +105,7 @@ class ImagePuller:
 
     def _ensure_in_engine(self, pin: ImagePin) -> str:
         """Return the id of the pinned image, and pull it if necessary."""
+        # The node may already have the image, under its id or under a registry's digest.
         for reference in (pin.id, *pin.digests):
             image = self._inspect(pin.name, reference)
             if image:
@@ -115,7 +118,8 @@ class ImagePuller:
             elif image := self._inspect(pin.name, reference):
                 return image.id
         for problem in problems:
-            if not isinstance(problem, UnusableJob):  # it may pass, so don't blame the job
+            # Such an error may be an outage of the registry, so don't blame the job.
+            if not isinstance(problem, UnusableJob):
                 raise problem
         raise UnusableJob(
             f"runtime.image: the job started with {pin.name} as {pin.id[:19]}, "
@@ -176,6 +180,7 @@ class ImagePuller:
             return pin.name
 
         def pull(folder: Path) -> None:
+            # This error stays if the pin has no digest to try.
             problem: CannotPrepare | None = UnusableJob(
                 f"runtime.image: no registry has {pin.name}; push it to one"
             )

@@ -66,6 +66,8 @@ def _others_can_redirect(path: Path) -> bool:
     for place in (*reversed(path.parents), path):
         parent_info = place.parent.stat()
         entry_info = place.lstat()
+        # The owner of a folder can replace any entry. Others who can write there can do so too,
+        # unless the sticky bit protects the entry.
         is_kept_by_sticky_bit = (
             parent_info.st_mode & stat.S_ISVTX and entry_info.st_uid in trusted_uids
         )
@@ -91,6 +93,7 @@ def _is_shared(folder: Path) -> bool:
     try:
         group = grp.getgrgid(info.st_gid)
         is_private = {group.gr_name, *group.gr_mem} == {pwd.getpwuid(info.st_uid).pw_name}
+        # With an ACL, the group's write bit may stand for other users too.
         return not is_private or "system.posix_acl_access" in os.listxattr(folder)
     except (KeyError, OSError):
         return True

@@ -1,5 +1,8 @@
 """The kinds of inputs: how each lists its files, and how it copies them.
 
+An input on a disk is read *in place*. Uploads and inputs in object stores are copied to the node.
+A *listing* has the size and the version of each file, by its relative path.
+
 Listing and copying raise UnusableJob and errors of storage.
 """
 
@@ -102,6 +105,7 @@ class _PathSource:
             return {}
         # Objects whose names end with a slash only mark folders.
         objects = {path: info for path, info in objects.items() if not path.endswith("/")}
+        # If the URL names a single file, ``find`` returns only that path.
         self._is_file = list(objects) == [top]
         if self._is_file:
             return {top.rpartition("/")[2]: _read_size_and_version(filesystem.info(top))}
@@ -247,6 +251,7 @@ class _UploadSource:
             first_path, _, _ = spans[0]
             raise self._make_damage_error(repr(first_path))
         unwritten = memoryview(data)
+        # A part holds pieces of several files, one after the other. ``spans`` says where each goes.
         for path, offset, length in spans:
             with (into / path).open("r+b") as file:
                 file.seek(offset)

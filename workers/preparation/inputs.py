@@ -77,7 +77,7 @@ def prepare_inputs(preparation: PreparationContext, is_first: bool) -> None:
             raise type(error)(f"inputs.{job_input.name}: {error}") from error
         except Exception as error:  # storage libraries raise many types
             if getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
-                raise
+                raise  # the caller frees the cache's disk
             raise CannotPrepare(
                 f"inputs.{job_input.name}: cannot get {job_input.url}: "
                 f"{type(error).__name__}: {error}"
@@ -91,6 +91,7 @@ def _prepare_input(
     preparation.begin(f"checking inputs/{job_input.name}")
     source = open_input_source(job_input, preparation.job_variables)
     listing = _list_and_check(preparation, job_input, source)
+    # Once per job, tell the user if a retry has other data than the job that it retries.
     if is_first and preparation.spec.first_generation == 0:
         _compare_with_parent(preparation, job_input, listing)
     data_path = source.in_place or _ensure_cached(preparation, job_input, source, listing)
@@ -100,6 +101,7 @@ def _prepare_input(
     )
     runtime = preparation.spec.runtime
     is_mounted_in_container = source.in_place and runtime and runtime.image
+    # A container may see the data at another path than the node does.
     targets = [data_path]
     if is_mounted_in_container:
         targets = list_link_targets(job_input.name, data_path)
@@ -122,11 +124,13 @@ def _list_and_check(
     The first node to get here records them for all nodes and attempts.
     """
     url = preparation.spec.storage_url
+    # List in a thread, so that the time limit holds even if storage hangs.
     call = start_thread(source.listing)
     _wait_for_calls(preparation, [call])
     error = call.exception()
     if isinstance(error, PermissionError):
-        # If there is a record, another node has read it, so only this one may lack a login.
+        # If there is a record, another node could read the input. Then only this node may lack a
+        # login, and the job is not at fault.
         error_class = UnusableJob if _read_record(url, job_input) is None else CannotPrepare
         raise error_class(
             f"cannot read {job_input.url}: {error}; give the nodes access to it"
@@ -138,7 +142,7 @@ def _list_and_check(
             f"{job_input.url} does not exist or has no files; "
             "correct it, or make it available on all nodes"
         )
-    # Another node has seen it, so a disk may not be mounted here.
+    # Another node has seen files at this path, so its disk may not be mounted here.
     if not listing and source.in_place:
         raise CannotPrepare(
             f"{job_input.url} has no files on this node, but had {len(recorded or ())} "
@@ -206,6 +210,8 @@ def _ensure_cached(
     """Make sure that the cache has an intact copy of an input. Return the job's link to it."""
     content = job_input.url.encode(errors="replace") + encode_listing(listing)
     key = hashlib.sha256(content).hexdigest()[:32]
+    # If a copy has been changed, other jobs may still use it. So we make a new one under the next
+    # number.
     for number in itertools.count():
         entry = preparation.use_cache_entry(
             f"input-{key}-{number}",
@@ -218,6 +224,7 @@ def _ensure_cached(
         preparation.log(f"a program has changed the copy in {folder}, so this job gets another one")
     links = user_folder(LINKS)
     make_private(links)
+    # All jobs of this user share the folder of links, and each removes the dead ones.
     with (links / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         for link in links.iterdir():
@@ -249,7 +256,9 @@ def _copy_into_cache(
     folder: Path,
 ) -> None:
     """Copy the listed files to ``folder/files``, make them read-only, and record their stamp."""
-    check_paths(listing)  # the record proves nothing, because others can write it
+    # No name may lead out of the folder. That the listing equals the job's record proves nothing,
+    # because others can write the record.
+    check_paths(listing)
     total_bytes = _total_bytes(listing)
     preparation.cache.evict(total_bytes)
     free_bytes = shutil.disk_usage(folder).free
@@ -261,6 +270,7 @@ def _copy_into_cache(
         )
     # The name is random, so that a thread of a failed copy cannot write into the next one.
     into = folder / uuid.uuid4().hex
+    # The tasks expect that all files exist, and are empty.
     for path in listing:
         preparation.check()
         (into / path).parent.mkdir(parents=True, exist_ok=True)
@@ -273,10 +283,11 @@ def _copy_into_cache(
             total_bytes,
         )
     except OSError:
-        # A file that changed is the better explanation.
+        # If the input has changed meanwhile, report that instead: it is the better explanation.
         _require_same(job_input, listing, source.listing())
         raise
-    _require_same(job_input, listing, source.listing())  # else the copy may mix old and new data
+    # If the input has changed during the copy, the copy may mix old and new data.
+    _require_same(job_input, listing, source.listing())
     files = into.rename(folder / "files")
     set_writable(files, writable=False)
     (folder / "stamp").write_text(_hash_file_stamps(files))
@@ -291,6 +302,8 @@ def _run_copy_tasks(
     bytes_by_thread = [0] * THREADS
     shown_at = -SHOW_S
 
+    # Each thread takes tasks until none is left. A task calls ``advance`` with the bytes that it
+    # has copied, which also stops it once the copy has ended.
     def work(thread: int) -> None:
         def advance(count: int) -> None:
             bytes_by_thread[thread] += count
@@ -352,6 +365,7 @@ def _make_link(link: Path, target: Path, *alternatives: Path) -> None:
         if not entry.is_symlink():
             raise FileExistsError(link)
         if entry.readlink() not in (target, *alternatives):
+            # Replace the link with a rename, so that readers never find it missing.
             new = entry.with_name(f".{uuid.uuid4().hex}")
             new.symlink_to(target)
             new.replace(entry)

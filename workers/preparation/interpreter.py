@@ -218,6 +218,7 @@ def write_stand_ins(base: BaseInterpreter, packages: dict[str, Distribution], fo
     uv cannot see installed packages, but it can choose these. It may also install one to build a
     source package. So each leads to the real packages and programs of ``base``.
     """
+    # If uv installs a stand-in, this .pth file adds the real packages and programs to its paths.
     programs = os.pathsep + os.path.dirname(base.path)
     path_file = f"{base.path_file}import os; os.environ['PATH'] += {programs!r}\n"
     folder.mkdir()

@@ -82,7 +82,8 @@ def parse_uv_lock(text: str, python: str, available: Mapping[str, str], code: st
     packages = []
     inherited = {}
     for package in tomllib.loads(text).get("packages", []):
-        # Only a package from an index can equal an installed one.
+        # We inherit a package only if it comes from an index. One from a URL, a folder or the job's
+        # code may differ from the installed one, even if their versions are equal.
         has_own_source = bool(package.keys() & {"archive", "directory", "vcs"})
         for file in _list_files(package):
             location = unquote(file.get("url", "")).removeprefix("file://") or file.get("path", "")

@@ -64,6 +64,7 @@ def collect_requirements(
     wanted = JobRequirements(lines=list(runtime.packages))
     if runtime.project is not None:
         wanted.lines += _export_project(uv, code, runtime.project)
+    # uv's lock lacks some facts of these lines, such as their hashes, so we note them ourselves.
     for line in wanted.lines:
         wanted.note(line)
     if runtime.project is not None:
@@ -148,12 +149,14 @@ def _add_project(wanted: JobRequirements, project: Path, interpreter: BaseInterp
         }
         if hashes:
             wanted.hashes.setdefault(package["name"], set()).update(hashes)
+    # Let uv search the other indexes and local folders from which the project has packages.
     registries = {package["source"].get("registry", _PYPI) for package in packages}
     for url in sorted(registries - {_PYPI}):
         wanted.lines.append(
             f"--extra-index-url {url}" if "://" in url else f"--find-links {project / url}"
         )
-        # The first index may lack a version; the hashes keep this safe.
+        # By default, uv uses only the first index that has a package, which may lack the locked
+        # version. Searching all is safe here, because we check the hashes.
         wanted.env["UV_INDEX_STRATEGY"] = "unsafe-best-match"
 
 

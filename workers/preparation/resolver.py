@@ -4,6 +4,9 @@ The first lock in the job's folder counts for all nodes and attempts.
 
 Installed frameworks are constraints. As mere preferences, they would let the newest torchvision
 bring its own torch.
+
+A *lock* has the exact versions. A runtime that *inherits* also sees the packages that are installed
+in its Python. The *parent* of a job is the one that it retries.
 """
 
 from __future__ import annotations
@@ -74,6 +77,7 @@ def resolve_job_lock(
             f"runtime.image: it has Python {image_python.minor}, "
             f"but the job's packages are for {job_lock.python}; retry the job"
         )
+    # The lock may come from another node. Then find the version of Python that it is for.
     if interpreter is None or interpreter.minor != job_lock.python:
         interpreter = find_interpreter(preparation, uv, runtime.python or job_lock.python)
     return job_lock, interpreter
@@ -119,6 +123,7 @@ def _reuse_or_resolve(
         preparation.log(
             "the job that this one retries has no lock, so the versions are chosen again"
         )
+    # These facts are all that the result depends on, so their hash names the lock in the cache.
     job_facts = (
         runtime,
         spec.framework,
@@ -135,7 +140,8 @@ def _reuse_or_resolve(
 
     def make(folder: Path) -> None:
         preparation.begin("choosing the versions of its packages")
-        # Not below /tmp: see cache.default_cache_root.
+        # Work inside the cache, not below /tmp. Any user can write there, and build tools take
+        # settings from all folders above.
         with tempfile.TemporaryDirectory(dir=folder) as scratch:
             scratch_path = Path(scratch).resolve()
             job_lock = _resolve(preparation, uv, runtime, interpreter, parent_lock, scratch_path)
@@ -163,11 +169,13 @@ def _resolve(
     spec = preparation.spec
     code = scratch / "code"
     code.mkdir()
-    end_search_at(scratch)
+    end_search_at(scratch)  # uv must not take settings from the folders above
     bundle.unpack_bundle(spec.bundle_url if runtime.reads_code else None, code)
     wanted = collect_requirements(runtime, uv, interpreter, code)
 
-    # Show uv what the job inherits.
+    # Show uv what the job inherits. It cannot see installed packages, so each gets a stand-in: a
+    # wheel with only its metadata. uv must not install KeepStep, which ranks get from the node, nor
+    # a framework that is importable but has no metadata, unless the job asks for it.
     installed = interpreter.packages() if runtime.inherits else {}
     frameworks: list[str] = []
     if runtime.inherits:
@@ -183,6 +191,7 @@ def _resolve(
     kept = [name for name in frameworks if name in available and preferred[name] == available[name]]
     resolve = partial(_compile_lock, uv, wanted, interpreter, available, parent_lock, code)
     job_lock, kept = _keep_installed(kept, resolve, preparation.log)
+    # Warn if keeping the frameworks gives the job older versions of what it has asked for.
     warnings = _find_held_back(job_lock, wanted, resolve) if kept else []
 
     # Resolve again if inherited packages would break the job's own.
@@ -254,6 +263,8 @@ def _keep_installed(
         with contextlib.suppress(UnusableJob):
             return resolve(names), names
         log("trying again, now with other versions of the installed frameworks too")
+    # Not all can stay. So resolve without constraints, and then add them one by one. A framework
+    # that the lock does not replace stays without another try.
     job_lock = resolve([])
     kept: list[str] = []
     for name in names:
@@ -320,6 +331,7 @@ def _compile_lock(
     ``available``: the versions of the installed packages. Those in ``kept`` must stay, and the
     others are preferred.
     """
+    # For frameworks that are not installed, prefer the versions that KeepStep is tested with.
     tested = {name.replace("_", "-"): f"{version}.0" for name, version in TESTED.items()}
     stand_ins = code.parent / STAND_INS
     excluded = code.parent / EXCLUDED
@@ -331,7 +343,9 @@ def _compile_lock(
     )
     if parent_lock:
         parent_lock = lock.with_secrets(parent_lock, uv.secrets)
+    # uv keeps the versions that it finds in its output file where it can.
     (code / lock.NAME).write_text(lock.format_preferences(tested | available, parent_lock))
+    # The stand-ins are wheels with only the metadata of the installed packages.
     find_links = filter(None, (stand_ins.as_uri(), uv.variables.get("UV_FIND_LINKS")))
     env = wanted.env | {"UV_FIND_LINKS": ",".join(find_links)}
     options = (

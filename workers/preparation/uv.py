@@ -42,12 +42,14 @@ def index_variables(node: Mapping[str, str], job: Mapping[str, str]) -> dict[str
     over pip's.
     """
     variables: dict[str, str] = {}
+    # Go from the weakest source to the strongest, so that later values replace earlier ones.
     for env, pip_settings in ((node, _read_pip_files(node)), (job, {})):
         uv_variables = {
             name: value
             for name, value in env.items()
             if name.startswith("UV_") or name == "SSL_CERT_FILE"
         }
+        # ``name`` is uv's variable for this setting of pip, and ``aliases`` mean the same to uv.
         for setting, (name, separator, aliases) in _FROM_PIP.items():
             pip_variable = f"PIP_{setting.upper().replace('-', '_')}"
             value = env.get(pip_variable) or pip_settings.get(setting)
@@ -57,8 +59,10 @@ def index_variables(node: Mapping[str, str], job: Mapping[str, str]) -> dict[str
                 if setting == "extra-index-url":
                     variables.setdefault("UV_INDEX_STRATEGY", "unsafe-best-match")
             is_set_for_uv = uv_variables.keys() & {name, *aliases}
-            if is_set_for_uv:  # drop the weaker values, under whichever name they are
+            # Drop the weaker values under all their names. ``uv_variables`` replaces them below.
+            if is_set_for_uv:
                 variables = _without(variables, (name, *aliases))
+        # uv has no variable for this, so ``UvRunner`` turns it into an option.
         no_index = env.get("PIP_NO_INDEX", pip_settings.get("no-index", ""))
         if no_index.lower() in ("1", "true", "yes", "on"):
             variables["PIP_NO_INDEX"] = "1"
@@ -148,8 +152,9 @@ class UvRunner:
         """
         locked = lock.with_secrets(locked, self.secrets)
         options = [*options, "--no-deps", "--preview-features", "pylock"]
+        # A package from a folder outside the job's code may have changed since uv cached it.
         options += [f"--refresh-package={name}" for name in lock.list_external_packages(locked)]
-        if locked.indexes:  # uv takes the logins from them
+        if locked.indexes:  # uv takes the logins for its downloads from the URLs of these indexes
             other_indexes = self.variables.get("UV_EXTRA_INDEX_URL", "").split()
             env = env | {"UV_EXTRA_INDEX_URL": " ".join([*locked.indexes, *other_indexes])}
         file = code / "pylock.keepstep.toml"
@@ -172,8 +177,10 @@ class UvRunner:
         ``what`` begins the error. Raises UnusableJob, CannotPrepare, OSError.
         """
         preparation = self._preparation
+        # uv's own cache is a folder of the node's cache. It starts empty, and uv fills it.
         uv_cache = preparation.use_cache_entry(self._cache_name, "uv's cache", lambda _: None)
         with contextlib.closing(uv_cache), preparation.cache.changing(uv_cache):
+            # uv must not see the node's active environment. Its settings are in ``self.variables``.
             node_variables = {
                 name: value
                 for name, value in preparation.env.items()

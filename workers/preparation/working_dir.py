@@ -50,15 +50,17 @@ def prepare_working_dir(
     home = job_home(storage_url, job_id)
     work = home / "work"
     try:
-        if local_path(storage_url) is None:
+        if local_path(storage_url) is None:  # the folder is in /tmp, where all users can write
             make_private(home.parent)
         _make_home(home, storage_url)
+        # If another user has made this folder first, the job would run that user's code.
         ownership_problem = explain_planted(home)
         if ownership_problem:
             raise UnusableJob(f"{ownership_problem}; choose another storage")
         folder = LocalFolder(home)
         if folder.stat("work") is None:
             _unpack_work(folder, bundle_url, outputs)
+        # This folder is for the script's own checkpoints. The handle keeps us from following links.
         with folder.entered() as handle:
             (descriptor_path(handle) / "saved").mkdir(exist_ok=True)
     except OSError as error:
@@ -82,7 +84,8 @@ def _unpack_work(home: LocalFolder, bundle_url: str | None, outputs: Iterable[st
         with unpacked.entered() as handle:
             unpack_bundle(bundle_url, descriptor_path(handle))
         _clear_outputs(unpacked, outputs)
-        home.open(UNPACKED, "ab").close()  # its time tells the code from what the job writes
+        # The time of this empty file separates the code from the files that the job writes later.
+        home.open(UNPACKED, "ab").close()
         home.rename(temporary_name, "work")
     except OSError:
         if home.stat("work") is None:  # another node may have been faster

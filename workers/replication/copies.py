@@ -3,6 +3,9 @@
 A copy is the file ``copies-<step>/snap-<rank>-0``, in the format of a slot. It comes from the
 inbox, from a slot of an earlier set of active nodes, or from another node for a resize. One with
 only the rank's own part is sparse. Copies are verified when they are used.
+
+A slot is a file in which a rank of this node keeps a snapshot. The own part of a snapshot is
+rank-local, and a whole one also has the part that all ranks share.
 """
 
 from __future__ import annotations
@@ -61,6 +64,7 @@ def store_local_state(shm: Path, header: SlotHeader, data: bytes) -> None:
         return
     path.parent.mkdir(mode=0o700, exist_ok=True)
     with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
+        # Each section goes where it would be in a slot. The place of the shared part stays a hole.
         for section, content in zip(header.own_sections(), (part.image, part.text), strict=True):
             file.seek(section.start)
             file.write(content)

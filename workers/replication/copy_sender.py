@@ -3,6 +3,10 @@
 No rank waits for it. A rank must not overwrite a snapshot while it is sent. If rounds run, they
 keep it as the safe step for that long. Without rounds, a small one is first copied aside, and a
 large one has the two intervals in which a slot lives. The holder's checksums decide in each case.
+
+The copy holder is another machine that keeps these snapshots in case the node is lost. Rounds are
+how the agent settles a step that all ranks must keep, for large snapshots. A sketch is a rank's
+summary of the step after a snapshot, with which a resume is verified.
 """
 
 from __future__ import annotations
@@ -128,6 +132,7 @@ class CopySender:
 
         In between, send the sketches that were not ready when their step was sent.
         """
+        # ``due_at`` is when the pause after the last transfer ends.
         due_at = 0.0
         while self.problem is None and not self._ended.wait(self._choose_sleep(due_at)):
             started_at = time.monotonic()
@@ -138,7 +143,8 @@ class CopySender:
                     due_at = time.monotonic() + self._choose_pause_after(started_at)
                 elif self._awaits_sketches and self._get_finished_step() > self.confirmed_step:
                     self._send_late_sketches()
-            except Exception as error:  # the job can write anything into its slots
+            # The job can write anything into its slots, so any kind of error may come.
+            except Exception as error:
                 self._count_failure(error)
                 due_at = time.monotonic() + max(LONG_STEP_S, self._choose_pause_after(started_at))
 
@@ -190,6 +196,7 @@ class CopySender:
         """Yield a new connection to the holder, which ``end`` can interrupt."""
         with contextlib.closing(PeerChannel.open(self._holder, SILENCE_S)) as channel:
             self._channel = channel
+            # ``end`` may have run while we connected, and missed this channel.
             if self._ended.is_set():
                 channel.interrupt()
             yield channel
@@ -199,10 +206,14 @@ class CopySender:
         # Connect first, so that a frozen holder delays no round.
         with self._connect() as channel, contextlib.ExitStack() as stack:
             rounds = self._get_rounds()
+            # With rounds, the ranks keep the held step until the block ends. 0 means that none is
+            # held.
             held_step = stack.enter_context(rounds.holding()) if rounds else 0
             step = held_step or self._find_step_to_send()
             snapshots = [self._open_snapshot(stack, step, rank) for rank in self._position.ranks]
             total_bytes = sum(snapshot.header.end for snapshot in snapshots)
+            # Nothing protects these snapshots, but they are small enough to copy before the ranks
+            # go on.
             if not held_step and total_bytes <= ASIDE_BYTES:
                 snapshots = [_copy_aside(stack, snapshot) for snapshot in snapshots]
             has_sketches = self._send_sketches(channel, step)
@@ -211,12 +222,14 @@ class CopySender:
             self.confirmed_step = _answer_reads(
                 channel, snapshots, is_first=not self.confirmed_step
             ).step
+            # A sketch exists only once the next step has run, so it may have to follow later.
             self._awaits_sketches = not has_sketches
 
     def _open_snapshot(
         self, stack: contextlib.ExitStack, step: int, rank: int
     ) -> _OutgoingSnapshot:
         """Open the complete snapshot of a rank until ``stack`` closes."""
+        # Only a complete snapshot has the shared part, so ask for that.
         address = SectionAddress(step, self._position.world_size, rank, SectionKind.SHARED)
         try:
             file, header = stack.enter_context(MemorySource(self._shm).opened(address))
@@ -232,8 +245,9 @@ class CopySender:
     def _send_sketches(self, channel: PeerChannel, step: int) -> bool:
         """Send what a resume from the copy needs for its verification: each rank's sketches.
 
-        A sketch summarizes the step after a snapshot. It sends those that begin or end at
-        ``confirmed_step``, and returns whether each rank had one that begins there.
+        It sends those that begin or end at ``step``, and the rank's file about its stages, the
+        trainings of a script that runs several. Returns whether each rank had a sketch that begins
+        at ``step``.
         """
         is_complete = True
         for rank in self._position.ranks:
@@ -280,6 +294,8 @@ def _answer_reads(
             for offset in range(start, start + size, PIECE_BYTES):
                 snapshot.require_unchanged()
                 spent_s = time.monotonic() - started_at
+                # At an even pace, the share of the time limit that is used equals the share of
+                # bytes sent.
                 is_behind_pace = is_first and spent_s > LAG_S + limit_s * sent_bytes / total_bytes
                 if spent_s > limit_s or is_behind_pace:
                     raise StateError(

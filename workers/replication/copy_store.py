@@ -7,6 +7,9 @@
 A step arrives in a folder of its own, which gets its name among the ``list_copies`` once all ranks
 are verified. It reuses the files of the older of two steps. So the newer one stays whole, and
 blocks that have not changed are not sent.
+
+A copy holder is a machine that keeps the snapshots of a job on one node, in case that node is lost.
+A sketch is a rank's summary of a step, with which a resume is verified.
 """
 
 from __future__ import annotations
@@ -175,6 +178,7 @@ class CopyStore:
         step = offer.headers[0].step
         world_size = len(offer.headers)
         arriving_folder = self._files.arriving_copy()
+        # Leave out the steps that the job has given up by restarting from an earlier one.
         valid_steps = [each for each in self.list_steps() if not self._is_discarded(each, offer)]
         kept_steps = valid_steps[-1:]  # only the newest stays while the next one arrives
         self._require_capacity(offer, kept_steps)
@@ -182,6 +186,8 @@ class CopyStore:
             return kept_steps[0]
         self._recycle_folder(kept_steps)
         self._shrink_files(offer)
+        # The fetcher asks the sender for each block that differs from the recycled file, and
+        # verifies it.
         fetcher = SnapshotFetcher(self._shm)
         sources = [_OfferSource(offer, channel)]
         for rank in range(world_size):
@@ -200,8 +206,9 @@ class CopyStore:
     def _require_capacity(self, offer: CopyOffer, kept_steps: list[int]) -> None:
         """Raise StateError unless two steps of the offered size fit into memory.
 
-        It then frees all but ``kept_steps``. Those stay in any case, because the sender may die
-        right now.
+        Two are needed, because the newest stays while the next arrives. Before it raises, it sets
+        ``shortage``, which also refuses all later offers, and frees all but ``kept_steps``. Those
+        stay in any case, because the sender may die right now.
         """
         step_bytes = sum(header.end for header in offer.headers)
         missing_bytes = 2 * step_bytes - self._count_bytes()
@@ -270,11 +277,13 @@ class CopyStore:
             sketch.header.base_step: sketch for sketch in map(parse_sketch, packed) if sketch
         }
         with self._write_lock, contextlib.suppress(OSError):  # the copy is valid without them
+            # The copy is being handed over, so nothing may change.
             if self._is_sealed:
                 return
             self._make_folder()
             write_atomically(self._files.stages(message.rank), stages_file)
             sketches = (read_sketches(self._shm, message.rank) | new_by_base_step).values()
+            # A rank has room for RANK_SLOTS sketches.
             oldest_first = sorted(
                 sketches, key=lambda sketch: (sketch.header.generation, sketch.header.base_step)
             )

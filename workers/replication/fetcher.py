@@ -8,6 +8,11 @@ It blocks, so give each rank a thread.
   nodes may read the file meanwhile.
 
 We write to the file instead of mapping it, which saves page faults and zeroed pages.
+
+A slot holds a snapshot of one of this node's ranks, and a copy any other snapshot. Each has an own
+part, which is rank-local, and a shared part, which is equal on all ranks. A part is an image of
+arrays, and a description with the checksums of the image's blocks. NOTHING is the header of an
+empty file. A header's ``sequence`` orders a rank's slots by age.
 """
 
 from __future__ import annotations
@@ -118,7 +123,11 @@ class SnapshotFetcher:
         headers = {0: NOTHING, 1: NOTHING} | existing  # the first two slots may be created
 
         def overwrite_order(slot: int) -> tuple[bool, bool, bool, int]:
-            """Sort first the wanted step, then incomplete slots, then newer steps, then by age."""
+            """Rank a slot for overwriting. The lowest goes first.
+
+            That is the one with the wanted step, then an incomplete one, then one with a newer step
+            than wanted, then the oldest.
+            """
             header = headers[slot]
             return (
                 not wanted.matches_header(header),
@@ -151,6 +160,8 @@ class SnapshotFetcher:
         with file.opened(path, header):
             own_part = _PartInFile(file, header, wanted.address(SectionKind.OWN))
             shared_part = _PartInFile(file, header, wanted.address(SectionKind.SHARED))
+            # Read both old descriptions before anything is written, because new data may overwrite
+            # them.
             own_part.inherit(previous_header)
             shared_part.inherit(previous_header)
             self._complete_part(own_part, wanted.own)
@@ -189,12 +200,14 @@ class SnapshotFetcher:
         if not header.complete:
             self._make_room(path, header.own_bytes if wanted.shared is None else header.end)
         file = _CancellableFile(self._cancelled, self._on_write)
+        # ``cancel`` waits for the writes to the files in this list.
         self._files.append(file)
         with file.opened(path, header):
             fetched_own = self._complete_part(
                 _PartInFile(file, header, wanted.address(SectionKind.OWN)), wanted.own
             )
             fetched_shared = False
+            # Without sources for the shared part, only the own part is wanted.
             if wanted.shared is not None:
                 fetched_shared = self._complete_part(
                     _PartInFile(file, header, wanted.address(SectionKind.SHARED)), wanted.shared
@@ -371,11 +384,14 @@ class _PartInFile:
         Raises StateError if something is still missing afterward, and whatever the source raises.
         """
         part = self.address.part
+        # The source must have the very same part, or its blocks would not fit ours.
         if _get_checksum_and_sizes(source.header(self.address), part) != _get_checksum_and_sizes(
             self._header, part
         ):
             raise StateError("it differs between the nodes")
         if not self._has_description:
+            # In a source, the description follows the image. It comes first, because it has the
+            # checksums.
             with source.read(self.address, self._image_bytes, len(self._description_bytes)) as fill:
                 fill(self._description_bytes)
             if not self._accept_description(self._description_bytes):
@@ -417,6 +433,8 @@ class _PartInFile:
         self._has_description = xxhash.xxh3_64_intdigest(text) == self._header.checksum(
             self.address.part
         )
+        # In a repair, read each block to see whether it is intact. In a file that held another
+        # step, compare the old checksums with the new ones instead.
         if self._has_description and not self._is_new:
             self._missing_blocks = {
                 offset for offset in sorted(self._missing_blocks) if not self._has_block(offset)

@@ -6,6 +6,11 @@ A parity file belongs to one local rank. Each of its rows is the XOR of one bloc
   meanwhile fails, and gives no parity.
 - A row stays as it is if its blocks have the same checksums as when the file was last written. Each
   write verifies some of these rows.
+
+The own state is a rank's rank-local part. It is cut into as many stripes as its parity group has
+other nodes. A rank's description has the checksums of its blocks. The head is a parity file's
+header. ``interrupt`` ends the writer for good, so each step that opens or completes a file checks
+for that under the lock.
 """
 
 from __future__ import annotations
@@ -109,6 +114,8 @@ class ParityWriter:
         """
         before.interrupt()
         is_idle = all(write.done() for write in before._writes)
+        # ``restored`` is 0 unless the state came from memory. No old thread may still write to the
+        # files, and the numbers of ranks and nodes must be the same.
         can_reuse_files = restored and self._files and is_idle and before._shape == self._shape
         if not can_reuse_files:
             drop_parity(self._shm, lambda head: head.step <= restored)
@@ -181,6 +188,7 @@ class ParityWriter:
         if target is None:
             return
         with contextlib.ExitStack() as stack:
+            # Connect to each other node that has this local rank.
             streams = [
                 stack.enter_context(self._open_stream(step, local_rank, stripe_number))
                 for stripe_number, member in enumerate(self._members)
@@ -195,6 +203,7 @@ class ParityWriter:
                 os.pwrite(fd, bytes(CHECKSUM_BYTES), 0)
             header_by_stripe = {stream.stripe.number: stream.stripe.header for stream in streams}
             covered = tuple(header_by_stripe.get(number) for number in range(len(self._members)))
+            # The count decides which unchanged rows this write verifies.
             write_count = old_head.writes + 1 if old_head else 0
             head = ParityHeader(step, self._generation, self._world_size, covered, write_count)
             unchanged_rows = _find_unchanged_rows(fd, old_head, streams) if old_head else {}
@@ -334,10 +343,12 @@ def _write_body(
     ]
     row_sums = {}
     for row, checksum in unchanged.items():
-        # Each write verifies other rows that stay, so that damage to them does not last.
+        # Each write verifies a different share of the unchanged rows, so that damage does not last.
+        # A row that fails is computed again.
         must_verify = (row - head.writes) % SCRUB == 0
         if not must_verify or xxhash.xxh3_64_digest(rows[row]) == checksum:
             row_sums[row] = checksum
+    # Ask all nodes for their blocks before we wait for any answer.
     rows_to_compute = [row for row in range(len(rows)) if row not in row_sums]
     for stream in streams:
         stream.channel.send(ReadRows(stream.stripe, rows_to_compute, urgent=False))

@@ -168,6 +168,7 @@ class ParityFile:
         A file that is far too large shrinks. Raises OSError if space runs out.
         """
         status = os.fstat(file)
+        # A file gets some padding, so that it need not be resized for each small change.
         can_keep_size = size <= status.st_size <= padded_size(size) + SPARE
         capacity = status.st_size if can_keep_size else padded_size(size)
         if capacity > status.st_size:

@@ -4,6 +4,10 @@ Each holder of parity rebuilds one stripe: it XORs its rows with the blocks of t
 ranks, and forwards the result. So the node that needs the state receives it only once, from all
 holders at once. Holders need only their files. As with every source, the reader verifies the bytes
 against the rank's own checksums.
+
+The own part is a snapshot's rank-local state: an image of arrays, and a description with the
+checksums of its blocks. With n holders, block b of the image is in stripe b % n. A holder's file
+has rows, each the XOR of one block of every rank that it covers.
 """
 
 from __future__ import annotations
@@ -92,12 +96,14 @@ class ParitySource:
         image_bytes = header.own_arrays
         with contextlib.ExitStack() as stack:
             channels = []  # by stripe
+            # A range within the description needs no holder, because we have that already.
             if start < image_bytes:
                 channels = [
                     stack.enter_context(contextlib.closing(PeerChannel.open(holder)))
                     for holder in self.holders
                 ]
             stop = min(start + size, image_bytes)
+            # Ask all holders before we wait for any, so that they work at the same time.
             for number, channel in enumerate(channels):
                 stripe = ParityStripe(header, number, len(channels))
                 channel.send(RebuildStripe(stripe, start, stop, self.others))

@@ -83,6 +83,7 @@ class PeerServer:
         """Authenticate a caller. Then read a rank's stream, or answer an agent in a thread."""
         with connection, contextlib.suppress(EOFError, OSError):
             if await self._authenticate_caller(connection) == RANK_GREETING:
+                # The stream closes its own duplicate of the socket.
                 reader, writer = await asyncio.open_connection(sock=connection.dup())
                 with contextlib.closing(writer):
                     await self._read_rank_stream(reader)

@@ -2,6 +2,8 @@
 
 A sketch has small samples of a rank's arrays at two steps, to verify a resume. With their digests,
 the replicas in ordinary snapshots can be compared, at no cost to training.
+
+A replica is a rank's copy of the state that should be equal on all ranks.
 """
 
 from __future__ import annotations
@@ -74,6 +76,7 @@ def _digest_samples(shm: Path, rank: int) -> Iterator[tuple[tuple[int, int], Arr
         unread = sketch.body
         header = sketch.header
         for step in (header.base_step, header.step):  # the body has a sample of each, in turn
+            # Each row of a sample has an array's path first, and its sampled values last.
             rows, unread = split_sample(unread)
             description = _read_shared_description(shm, rank, header.generation, step)
             # Search the description as text, because parsing it is too slow.
@@ -83,6 +86,7 @@ def _digest_samples(shm: Path, rank: int) -> Iterator[tuple[tuple[int, int], Arr
                 if json.dumps(f"shared/{path}").encode() in description
             }
             if digests:
+                # The job has written these paths, so limit their size.
                 safe_digests, _ = sanitize(ArrayDigests, digests, "the sketch")
                 yield (header.generation, step), safe_digests
 

@@ -5,6 +5,10 @@ pieces that they need.
 
 That node verifies the blocks of each piece before it sends it. The relay holds one piece at a time,
 and the summaries of all old ranks.
+
+A piece is a range of bytes in an array of an old rank. That rank's description lists its state. Its
+much smaller summary says where its shards lie, and which other ranks' states have the same form. A
+frame is a header with a size, then a piece or the text of an error.
 """
 
 from __future__ import annotations
@@ -118,6 +122,8 @@ def _read_verified_pieces(
             if (path, start, size) == DESCRIPTION:
                 yield _describe_old_rank(file, header)
             elif (path, start, size) == SUMMARY:
+                # The summary is cached. The lock keeps nodes that ask at once from each computing
+                # it.
                 with _summarizing:
                     summary = _summarize_old_rank(file, header)
                 yield summary

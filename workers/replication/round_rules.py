@@ -14,6 +14,10 @@ decides only while every node is alive.
 
 If parity keeps failing or takes too long, steps become safe without it for a while. A lost rank
 then stays cheap, and a lost node does not.
+
+A verdict has three steps: ``safe``, ``agreed``, and ``next``, the first that may still become safe.
+A request with ``attempt`` 0 collects, and a higher one counts the tries to protect. Parity lets the
+other nodes rebuild the state of a lost one.
 """
 
 from __future__ import annotations
@@ -97,7 +101,8 @@ def collect_steps(
 
     ``ranks`` has the headers of each rank's slots. Steps before ``oldest`` are left out.
     """
-    # A generation's first round may choose the restored step, which is safe but may lack parity.
+    # In a generation's first round, ``next`` equals ``safe``, the restored step. The round may
+    # choose that step, because it may lack parity. Only ``large`` snapshots take part in rounds.
     may_choose_restored = verdict.next == verdict.safe
     answers = []
     for headers in ranks:
@@ -113,6 +118,8 @@ def collect_steps(
         if pending:
             steps.add(pending)
         usable = frozenset(step for step in steps if step >= oldest)
+        # A rank with only unusable steps does not wait. Its empty answer makes the root aim further
+        # ahead.
         answers.append(RoundResponse(waiting=not steps, steps=usable))
     return merge_responses(answers)
 
@@ -151,19 +158,28 @@ class RoundState:
 
 
 def decide_round(root: RoundState, answer: RoundResponse, now: float) -> RoundState:
-    """Return the root's state, with its next request, after all nodes have answered the last."""
+    """Return the root's state, with its next request, after all nodes have answered the last.
+
+    While it collects, there are four cases: some rank has no step to offer yet, all ranks have a
+    step in common, the first round has failed to agree on the restored step, or the ranks offer
+    different steps.
+    """
     verdict = root.request.verdict
     is_protecting = root.request.attempt > 0
     if is_protecting:
         return _decide_protecting(root, answer, now)
     if answer.waiting:
         return root
+    # All ranks have these steps. Agree on the newest, and ask for its parity.
     if answer.steps:
         agreed_verdict = replace(verdict, agreed=max(answer.steps))
         root = _with_next_request(replace(root, since=now), verdict=agreed_verdict, attempt=1)
+        # After parity has failed, steps become safe without it until ``retry_at``.
         is_parity_paused = now < root.retry_at
         return _mark_safe(root, answer, protected=False) if is_parity_paused else root
-    if verdict.next == verdict.safe:  # some node lacks the restored step, so wait for a new one
+    # ``next`` equals ``safe`` only in a generation's first round, which may pick the restored step.
+    # No step is common, so some rank cannot offer that one. Wait for a new step instead.
+    if verdict.next == verdict.safe:
         return _with_next_request(root, verdict=replace(verdict, next=verdict.safe + 1))
     # The ranks hold different steps, so aim at one that all of them have yet to reach.
     root = replace(root, misses=min(MAX_MISSES, root.misses + 1))
@@ -174,10 +190,12 @@ def decide_round(root: RoundState, answer: RoundResponse, now: float) -> RoundSt
 
 def _decide_protecting(root: RoundState, answer: RoundResponse, now: float) -> RoundState:
     """Decide while the nodes compute the agreed step's parity: finish, wait, retry or give up."""
+    # All nodes have written their parity.
     if not answer.waiting and answer.problem is None:
         return _mark_safe(replace(root, problem=None, pause_s=0.0), answer, protected=True)
     if answer.waiting and now - root.since <= PATIENCE_S:
         return root
+    # Some node has failed, so try again.
     if not answer.waiting and root.request.attempt < TRIES:
         return _with_next_request(root, attempt=root.request.attempt + 1)
     problem = answer.problem or (
@@ -209,7 +227,10 @@ def _mark_safe(root: RoundState, answer: RoundResponse, protected: bool) -> Roun
     """
     step = root.request.verdict.agreed
     is_restored_step = step == root.request.verdict.safe
+    # ``misses`` counts recent rounds without a common step. Each success forgives a part of one.
     root = replace(root, misses=max(0.0, root.misses - FORGIVEN))
+    # After the restored step, any new one may follow. Otherwise skip those that ranks may have
+    # passed.
     next_step = step + 1 if is_restored_step else _choose_future_step(root, answer)
     verdict = RoundVerdict(safe=step, agreed=step, next=next_step)
     return _with_next_request(root, verdict=verdict, attempt=0, protected=step if protected else 0)

@@ -3,6 +3,11 @@
 Nothing happens until a rank takes a large snapshot and rings the bell, a named pipe. That news
 climbs the tree, and the root then keeps one call open. A node holds its answer back until it has
 something to say, so a round costs a few messages, and no node polls.
+
+In a round, the agents agree on a step that all ranks have, protect it with parity, and then call it
+safe. The root is the first node of the tree. Each request carries a verdict, which tells the ranks
+which steps to keep. A request with ``attempt`` 0 collects the ranks' steps, and any other asks for
+the parity of the agreed one.
 """
 
 from __future__ import annotations
@@ -171,7 +176,8 @@ class RoundRunner:
                     closing_fd(self._files.install_bell()) as new_bell,
                     closing_fd(os.dup(self._bell)) as old_bell,
                 ):
-                    # Give the new pipe the old number, and wake the thread that waits on the old.
+                    # The listening thread reads ``self._bell``. So give the new pipe that
+                    # descriptor number, and wake the thread, which still waits on the old pipe.
                     os.dup2(new_bell, self._bell, inheritable=False)
                     os.write(old_bell, NO_RING)
 
@@ -184,6 +190,8 @@ class RoundRunner:
                     os.close(self._bell)
                     return
                 self._changed.notify_all()
+            # NO_RING only says that the pipe was replaced. The root leads the rounds, and any other
+            # node asks for them.
             if rings != NO_RING and rounds_thread is None:
                 is_root = self._position.parent is None
                 rounds_thread = start_thread(self._lead if is_root else self._ask_parent)
@@ -223,7 +231,9 @@ class RoundRunner:
                 continue
             answered_at = time.monotonic()
             state = decide_round(state, answer, answered_at)
-            # One damaged snapshot must not use up the warning for a lasting problem.
+            # Parity has failed because of one damaged snapshot, or for a lasting reason, which
+            # pauses it. Each gets its own warning, so that the first does not use up that of the
+            # second.
             cause = "paused" if state.pause_s else "damaged"
             if state.problem and cause not in given_warnings:
                 given_warnings.add(cause)
@@ -240,6 +250,7 @@ class RoundRunner:
                 raise StateError(
                     f"call {call.number} of generation {call.generation} is out of date"
                 )
+            # Send to all children first, so that they work while this node does.
             try:
                 for child in self._position.children:
                     if child not in self._channels:
@@ -258,6 +269,7 @@ class RoundRunner:
 
     def _await_own_answer(self, call: RoundRequest) -> RoundResponse:
         """Act on a request, and return this node's answer once it has one, or after HOLD_S."""
+        # The root repeats a request until it has all answers, so apply only a new one.
         if call != self.request:
             self._apply_request(call)
         with self._changed:
@@ -280,6 +292,8 @@ class RoundRunner:
             self._refuse_if_ended()
             self._files.publish(call.verdict)
             previous_verdict = self.request.verdict if self.request else None
+            # Read the ranks' progress only after they can see the verdict. Until then, they may
+            # have overwritten a step that it wants.
             self._oldest_usable_step = oldest_usable_step(
                 previous_verdict, call.verdict, self._get_finished_step()
             )
@@ -314,9 +328,11 @@ class RoundRunner:
         ]
         parity_files = self._shm.glob(NodeFiles(self._shm).parity("*", "*").name)
         allocated_bytes = sum(file.stat().st_size for file in parity_files)
+        # The parity of a step has the size of one stripe of each local rank.
         needed_bytes = 2 * sum(header.own_bytes for header in headers) // self._position.stripes
         missing_bytes = needed_bytes - allocated_bytes
-        if missing_bytes > allocated_bytes // 2:  # each file checks for a small growth itself
+        # Check only for a large growth. Each parity file checks for a small one itself.
+        if missing_bytes > allocated_bytes // 2:
             slot_bytes = {header.rank: header.end for header in headers}
             check_parity_capacity(self._shm, slot_bytes, missing_bytes)
 
@@ -328,7 +344,9 @@ class RoundRunner:
         """Return this node's answer to a request as things stand, which may be to ask again."""
         if not call.attempt:  # the root collects
             return collect_steps(self._read_slot_headers(), call.verdict, self._oldest_usable_step)
-        if self._parity is None:  # a single node waits only while its safe step is being copied
+        # A single node has no parity. It only holds back a newer safe step while the current one is
+        # being sent to its copy holder.
+        if self._parity is None:
             is_advancing = 0 < call.verdict.safe < call.verdict.agreed
             return RoundResponse(waiting=is_advancing and call.verdict.safe in self._held_steps)
         write = self._parity_write

@@ -81,6 +81,8 @@ def _iter_usable_headers(shm: Path, rank: int) -> Iterator[SketchHeader]:
             snapshot = MemorySource(shm).header(
                 SectionAddress(base_step, sketch.header.world_size, rank, SectionKind.OWN)
             )
+            # The snapshot must be the one that the sketch was made from, not the same step of
+            # another run.
             if base_step >= first_usable_step and snapshot.generation == sketch.header.generation:
                 yield sketch.header
 

@@ -4,6 +4,9 @@ They block, and verify nothing: the reader does that, on the way. A part's bytes
 its description. A range counts in these bytes, so it means the same in every source.
 
 Storage is not a source, because a checkpoint has another layout than a slot.
+
+A snapshot has an own part, which is rank-local, and a shared part. The image holds a part's arrays.
+A slot is a file with a snapshot of one of the node's ranks, and a copy has any other.
 """
 
 from __future__ import annotations
@@ -115,6 +118,7 @@ class MemorySource:
                             f"the snapshot of rank {address.rank} at step {address.step} was "
                             "truncated"
                         )
+                    # Put the unread rest of this extent back.
                     if count < extent_bytes:
                         unread_extents.insert(0, (offset + count, extent_bytes - count))
                     target = target[count:]
@@ -127,6 +131,7 @@ class MemorySource:
 
         Raises StateError if there is none.
         """
+        # A copy may have only the own part.
         states = (COMPLETE, OWN_ONLY) if address.part is SectionKind.OWN else (COMPLETE,)
         wanted = (address.step, address.world_size, address.rank)
         slots = [slot_path(self.shm, address.rank, slot) for slot in range(SLOTS)]

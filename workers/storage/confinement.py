@@ -6,6 +6,8 @@
   folders are opened.
 - Agents and coordinators have become the project's Unix user. The server takes that user's rights
   for each access.
+
+A *handle* is a descriptor opened with O_PATH. It only names a file, so opening it has no effect.
 """
 
 from __future__ import annotations
@@ -84,12 +86,13 @@ def open_plain_file(folder: int, path: Path, flags: int, *, cross_mounts: bool) 
         with contextlib.suppress(FileExistsError):
             return os.open(path.name, flags | os.O_EXCL, 0o666, dir_fd=folder)
     mount = None if cross_mounts else mount_id(folder)
+    # Check the file through a handle, and then open that handle. So no one can swap it in between.
     with _checked_handle(folder, path.name, path, stat.S_IFREG, mount) as file:
         try:
-            # A job's lease on the file must not make us wait.
+            # Without O_NONBLOCK, a job could make us wait by taking a lease on the file.
             return os.open(descriptor_path(file), flags & ~os.O_CREAT | os.O_NONBLOCK)
         except OSError as error:
-            error.filename = str(path)
+            error.filename = str(path)  # instead of /proc/self/fd/N
             raise
 
 
@@ -126,9 +129,11 @@ def _choose_user(job_folder: Path, parent: os.stat_result, owner: int) -> FileUs
 
     ``parent`` is the status of the folder above it. Raises OSError.
     """
+    # Only the server registers a lookup. If a caller has already chosen a user, that choice holds.
     if not _user_lookups or has_chosen_rights():
         return None
     many_can_rename = bool(parent.st_mode & 0o022) and not parent.st_mode & stat.S_ISVTX
+    # No job can have put this folder here, so we need not look up its user.
     both_are_ours = owner == parent.st_uid == os.geteuid()
     if both_are_ours and not many_can_rename:
         return None

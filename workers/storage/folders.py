@@ -219,6 +219,7 @@ class LocalFolder:
                     folder, path, flags, cross_mounts=self._cross_mounts
                 ),
             )
+        # A job could create a huge sparse file at no cost, and we would never finish reading it.
         info = os.fstat(file.fileno())
         usage = os.fstatvfs(file.fileno())
         disk_bytes = usage.f_blocks * usage.f_frsize  # 0 if the file system reports no size
@@ -273,7 +274,7 @@ class LocalFolder:
                 os.replace(part_name, name, src_dir_fd=folder, dst_dir_fd=folder)
                 sync_folder(descriptor_path(folder))
         except OSError as error:
-            # While the partial file still takes its space.
+            # Check whether the disk is full now, while the partial file still takes its space.
             why_full = _explain_full_disk(self._path, error)
             with contextlib.suppress(OSError):
                 self.remove(part_name)
@@ -286,7 +287,7 @@ class LocalFolder:
         except BaseException:
             self.remove(part_name)
             raise
-        if is_new_folder:
+        if is_new_folder:  # the folder's own name must survive a power failure too
             with self._parent().entered() as parent:
                 sync_folder(descriptor_path(parent))
         return size, digest.hexdigest()

@@ -47,6 +47,7 @@ def read_outcome(storage_url: str, job_id: str) -> RunEnded | None:
         ended = _RUN_ENDED.validate_json(read_small_file(folder, NAME))
     except (ValidationError, StateError):
         return None
+    # The job can forge this file. Any outcome but a final one could end attempt after attempt.
     has_valid_time = 0 <= (ended.at or 0) < _LATEST
     if ended.job_id == job_id and ended.outcome in FINAL_OUTCOMES and has_valid_time:
         return ended

@@ -96,6 +96,8 @@ def walk_bottom_up(
     levels = [_WalkLevel("", os.fstat(top), list_names(descriptor_path(top)))]
     with closing_fd(os.dup(top)) as current:
         while levels[-1].unvisited or len(levels) > 1:
+            # This folder is done, so move up and yield it. If it was moved meanwhile, ".." leads
+            # somewhere else, so check that we are back in the same parent.
             if not levels[-1].unvisited:
                 finished = levels.pop()
                 has_moved_up = _try_enter(current, "..", mount)
@@ -179,4 +181,5 @@ def change_owner(top: int, uid: int) -> None:
             )
             if info.st_uid == previous_uid and not linked_by_root and mount_id(entry) == mount:
                 os.chown(descriptor_path(entry), uid, -1)
-    os.chown(descriptor_path(top), uid, -1)  # last, because it says that the rest is done
+    # The top comes last, because callers take its owner as the sign that the rest is done.
+    os.chown(descriptor_path(top), uid, -1)

@@ -99,6 +99,8 @@ def claim_folder(folder: Path, uid: int, gid: int) -> None:
     with contextlib.suppress(FileNotFoundError):
         if folder.lstat().st_uid == uid:
             return
+    # Prepare the folder under a temporary name. Then rename it if the name is free, or else swap it
+    # with the other user's entry in one step.
     new_folder = Path(tempfile.mkdtemp(prefix=f"{folder.name}.taken-", dir=folder.parent))
     try:
         os.lchown(new_folder, uid, gid)
@@ -152,6 +154,7 @@ def explain_planted(job_folder: Path) -> str | None:
     Raises OSError. After FileNotFoundError, don't look again: that user could make the folder
     meanwhile.
     """
+    # On NFS, root's files may belong to SQUASHED_ROOT.
     trusted_uids = (os.geteuid(), 0, SQUASHED_ROOT) if os.geteuid() == 0 else (os.geteuid(), 0)
     parent = job_folder.parent.resolve()
     world_writable = [
@@ -159,6 +162,7 @@ def explain_planted(job_folder: Path) -> str | None:
     ]
     if not world_writable:
         return None
+    # If all users can write to the parent, its owner could replace the job's folder too.
     folders_to_check = (job_folder, parent) if parent in world_writable else (job_folder,)
     for folder in folders_to_check:
         if folder.lstat().st_uid not in trusted_uids:

@@ -4,6 +4,9 @@ Every process of a group inherits ``KEEPSTEP_GROUP=<job>.<attempt>.<node>@<owner
 environment. We find processes in /proc by this mark, not by their parent, and never touch any
 others. The group's folders in shared memory and /tmp have the same name. The owner is the KeepStep
 installation that runs the job.
+
+A *group* is one attempt of a job. A ``key`` is the start of a mark, and so selects a job, a group,
+or one of its nodes.
 """
 
 from __future__ import annotations
@@ -237,6 +240,8 @@ def remove_folders(key: str, keep_snapshots: bool = False) -> None:
         if time.monotonic() > deadline:
             break
         time.sleep(0.005)
+    # The job's attempts and nodes on this machine share its working directory and its folder for
+    # containers. So those go only with the last of them.
     job_has_folders = any(any(root.glob(f"{job}.*")) for root in _list_own_roots())
     if not job_has_folders:
         remove_home(job)
@@ -295,11 +300,13 @@ def _remove_isolated(key: str, keep_snapshots: bool) -> None:
     is_job_over = (
         re.fullmatch(JOB, job) is not None and not list_group_processes(job) and not keep_snapshots
     )
+    # Each user has its own variants of our folders in shared memory and in /tmp.
     in_memory = {} if keep_snapshots else list_user_folders(SHM)
     uid_by_root = in_memory | list_user_folders(TMP) | list_user_folders(USERS_TMP)
     for root, uid in uid_by_root.items():
         with contextlib.suppress(OSError):  # the user can replace its folder at any moment
             marked = list(root.glob(f"{key}[.@]*"))
+            # A temporary folder is named after a hash of the mark.
             temporary = [root / temporary_folder(path.name).name for path in marked]
             paths = [*marked, *temporary]
             if is_job_over:  # then its working directory and its scripts' shared memory go too

@@ -226,18 +226,21 @@ def switch_user(account: pwd.struct_passwd, more_groups: Iterable[int] = ()) -> 
     global _folder_suffix
     uid = account.pw_uid
     gid = account.pw_gid
+    # Find the file now, because ``_replace_logins`` removes the variables that lead to it.
     token_file = find_token_file()
     _leave_terminal()
     _close_descriptors_on_exec()
     os.chdir("/")
     os.setgroups([*os.getgrouplist(account.pw_name, gid), *more_groups])
     os.setresgid(gid, gid, gid)
-    # While the saved id differs, the user cannot attach, whatever fs.suid_dumpable says.
+    # The job runs as the same user, and must not read Ray's token from our memory with a debugger.
+    # So we switch in two steps, and close the process to debuggers in between. Until then, the
+    # saved id 0 keeps the user from attaching, whatever fs.suid_dumpable says.
     os.setresuid(uid, uid, 0)
     if ctypes.CDLL(None, use_errno=True).prctl(PR_SET_DUMPABLE, 0, 0, 0, 0):
         raise OSError(ctypes.get_errno(), "cannot close this process to debuggers")
     os.setresuid(uid, uid, uid)
-    _folder_suffix = f".{uid}"
+    _folder_suffix = f".{uid}"  # from now on, ``user_folder`` returns this user's folders
     _replace_logins(account)
     if token_file and os.access(token_file, os.R_OK):
         raise UserSwitchError(
@@ -275,11 +278,12 @@ def _replace_logins(account: pwd.struct_passwd) -> None:
     Libraries run code from files in the home folder, such as the pickle of gcsfs. So this process
     gets no home. Only the job's processes get the user's.
     """
+    # The logins of package indexes stay, or builds would use the public index instead.
     secrets = (name for name in find_secrets(os.environ) if not name.startswith(INDEX_PREFIXES))
     for name in {*secrets, *(name for name in os.environ if name.startswith(ROOT_LOGIN_PREFIXES))}:
         del os.environ[name]  # the job can read the environment of all that we start
     os.environ.update({name: os.path.join(account.pw_dir, path) for name, path in LOGINS.items()})
-    # Or the user's config could name rules, which call methods in botocore.
+    # Otherwise the user's AWS config could name a folder of rules, which call methods in botocore.
     os.environ.setdefault("AWS_DATA_PATH", "/nonexistent")
     os.environ.update(
         {

@@ -92,6 +92,7 @@ def restore(
     _clean_up_on_sigterm()
     restored, old_database = backups.restore_database(settings, file, force)
     try:
+        # A backup lacks the key for the jobs' secrets, so warn if our key cannot decrypt them.
         maintenance.try_secrets(settings, secrets_keys(settings, make=False))
     except Locked as error:
         show.print_remark(f"warning: {error}")
@@ -136,6 +137,7 @@ def release(as_json: AsJson = False, state_dir: StateDir = None) -> None:
     """
     from orchestrator import maintenance
 
+    # The lease is one server's right to lead. This returns the lease as it was before.
     lease = maintenance.release_lease(load_settings(state_dir))
     if as_json:
         show.print_json({"released": lease.holder, "cluster": lease.cluster})

@@ -1,4 +1,9 @@
-"""The command `keepstep join`, which adds this machine to a cluster."""
+"""The command `keepstep join`, which adds this machine to a cluster.
+
+With a URL and a join token, the command asks the server to admit the machine. It saves the
+result, the membership, in the state folder. The node then runs from that file, either in the
+foreground or as a systemd service.
+"""
 
 from __future__ import annotations
 
@@ -74,6 +79,8 @@ def join(
     if url is not None and service and systemd.is_running(units.NODE):
         # The node service already runs, and gets a new cluster or new options.
         node_service.replace_membership(folder, url, join_token, machine, say)
+    # A new membership. Saving it needs the node's lock, so fail before the slow checks if a node
+    # runs.
     elif url is not None:
         membership.require_no_node(folder)
         say("checking this machine ...")
@@ -105,7 +112,9 @@ def _choose_service_folder(state_dir_option: Path | None) -> Path:
 def _run_member(folder: Path, as_json: bool, has_token: bool) -> None:
     """Run this machine as a node of the cluster that it has joined, until it is stopped.
 
-    ``has_token``: whether this process was given a join token.
+    ``has_token``: whether this process was given a join token. Jobs could read that token, or
+    private variables, in /proc. So a process that has either first replaces itself with a clean
+    `keepstep join`, which comes here again.
     """
     from api.cli.node_supervisor import NodeStartOptions, NodeSupervisor
     from api.joining import membership

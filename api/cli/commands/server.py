@@ -206,15 +206,20 @@ def _serve(
     gpus_per_node: int | None = None,
     adopts_storage: bool = False,
 ) -> None:
-    """Run the server in the foreground until a signal stops it. Then end the process."""
+    """Run the server in the foreground until a signal stops it. Then end the process.
+
+    ``adopts_storage``: the user gave --storage, which also becomes the storage of later commands.
+    """
     from api.server.serve import StartupInterrupt, serve
 
+    # This is None unless we run as a systemd service.
     notify_systemd = systemd.take_notifier()
 
     def announce_ready(address: str, invitation: Invitation | None) -> None:
         slow_start_timer.cancel()
         if notify_systemd:
             notify_systemd(address)
+        # The invitation has a secret join token, and other users may read the journal.
         if _prints_to_journal():
             invitation = None
         _print_server_address(settings, role, address, invitation, as_json)
@@ -299,6 +304,8 @@ def explain_join_obstacle(settings: ServerSettings) -> str | None:
             f"With {settings.host}, other machines reach only the API. "
             "To let them join, give `--host` this machine's address."
         )
+    # ``ray_address`` names an existing Ray cluster. ``cluster_host`` is the address at which the
+    # built-in cluster accepts other machines.
     is_local_only = not (settings.ray_address or settings.cluster_host)
     # A saved network shows that an earlier start was open to other machines.
     if is_local_only and saved_options.load_network(settings.state_dir):
@@ -359,6 +366,8 @@ def down(
     if force and save_jobs:
         raise SettingsError("--force saves nothing, so it does not go with --save-jobs; choose one")
     if not force:
+        # A cluster that was started on another machine looks lost from here, and we would delete
+        # its record.
         maintenance.require_own_cluster(settings)
     stopped_processes = [name for name in server_record.NAMES if _stop_process(settings, name)]
     # Hold the lock, so that no server starts on this cluster while it is being stopped.
@@ -368,6 +377,7 @@ def down(
         else nullcontext()
     ):
         had_cluster, stopped_jobs = maintenance.end_cluster(settings, save=not force, say=say)
+        # The next `keepstep up` accepts other machines only if it gets --host again.
         saved_options.forget_host(settings.state_dir)
         if save_jobs and settings.ray_address:
             stopped_jobs += maintenance.save_jobs(settings, say)
@@ -390,7 +400,8 @@ def down(
 def _stop_process(settings: ServerSettings, name: str) -> bool:
     """Stop the server or reconciler that runs on the state folder. Return whether there was one.
 
-    Such a process holds its lock until it has stopped. It is killed if that takes too long.
+    ``name``: "server" or "reconciler". Such a process holds a lock while it lives, and publishes a
+    record with its pid only while it accepts requests. It is killed if it takes too long to stop.
     """
     record = read_server_record(settings.state_dir, name)
     process = server_record.find_process(record) if record else None
@@ -403,6 +414,7 @@ def _stop_process(settings: ServerSettings, name: str) -> bool:
         return False
     process.send_signal(DOWN_SIGNAL)
     deadline = time.monotonic() + server_record.STOP_S
+    # The process has stopped once its lock is free.
     while server_record.is_lock_held(settings.state_dir, name):
         if time.monotonic() > deadline:
             process.kill()
@@ -439,6 +451,8 @@ def doctor(
     from api.cli.doctor import examine_all
 
     settings = load_settings(state_dir)
+    # After `keepstep login`, other commands may talk to a remote server, but these checks stay
+    # local.
     if (settings.state_dir / LOGIN_FILE).exists() and not as_json:
         show.print_remark(
             "These checks do not use your login. "

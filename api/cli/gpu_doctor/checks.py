@@ -1,4 +1,11 @@
-"""Judges the machine and the jobs of `keepstep doctor --gpu`. PURE."""
+"""Judges the machine and the jobs of `keepstep doctor --gpu`. PURE.
+
+One job trains undisturbed. In each of the others, the last rank gets a fault halfway through:
+"kill", "hang" or "assert". KeepStep injects the first two as drills, which are real faults caused
+on purpose. Each failure leaves an incident: KeepStep's record of its cause and its recovery.
+Ranks report values such as "weights", a hash of the final weights, and "halfway", a hash of the
+weights just before the fault.
+"""
 
 from __future__ import annotations
 
@@ -138,6 +145,8 @@ def choose_state_bytes(gpus: Sequence[DetectedGpu], free_bytes: int) -> int:
 
     ``free_bytes``: the free space in shared memory and on disk. Both hold several copies.
     """
+    # Aim for 1 GiB per GPU and at most 4 GiB, but take only a fraction of the free space and of
+    # each GPU's memory.
     wanted_bytes = min(len(gpus) * GIB, 4 * GIB)
     limits_bytes = [free_bytes // 8, *(gpu.memory // 6 for gpu in gpus)]
     return max(8 * MIB, min(wanted_bytes, *limits_bytes))
@@ -216,6 +225,8 @@ def judge_fault(
 ) -> Iterator[AcceptanceCheck]:
     """Judge a job whose last rank got ``fault``."""
     yield _judge_verdict(fault, job)
+    # An assert is an error of the script. The test job allows no restart after one, so it has no
+    # recovery.
     if fault != "assert":
         yield _judge_recovery(f"{fault}: recovery", job)
         yield _judge_weights(f"{fault}: weights", job, undisturbed)
@@ -238,12 +249,14 @@ def _judge_verdict(fault: str, job: DoctorJobResult) -> AcceptanceCheck:
         return job.failed_check(
             name, f"{verdict} instead of {expected_class}, {expected_cause}, rank {victim_rank}"
         )
-    # The fault comes halfway through training. The script asserts by itself; drills do the rest.
+    # Check that this is our fault and not an accidental one. The rank must have got halfway, and
+    # the incident must name our drill. An assert has no drill, because the script causes it.
     expected_drill = None if fault == "assert" else fault
     if "halfway" not in job.ranks[victim_rank] or incident["drill"] != expected_drill:
         return job.failed_check(name, f"{verdict}, but the test did not cause this failure")
     if fault == "assert":
         return AcceptanceCheck(name, "pass", f"{verdict}, after step {incident['last_step']}")
+    # KeepStep should prove a hang quickly, instead of waiting for the job's time limit.
     detect_s = incident["phases_ms"].get("detect", HANG_LIMIT_S * 1000) / 1000
     if fault == "hang" and detect_s >= HANG_LIMIT_S:
         return job.failed_check(

@@ -75,7 +75,8 @@ def _run_checks(
     ``visibility_variable``: the variable that lists the GPUs, such as CUDA_VISIBLE_DEVICES.
     """
     gpu_ids = [gpu.id for gpu in gpus]
-    for vendor in VENDORS:  # Ray refuses two lists that differ
+    # Limit the cluster to these GPUs, and leave no other vendor's list of visible GPUs.
+    for vendor in VENDORS:
         os.environ.pop(vendor.visible, None)
     os.environ[visibility_variable] = ",".join(gpu_ids)
     state_bytes = choose_state_bytes(
@@ -93,7 +94,7 @@ def _run_checks(
             )
             checks += judge_training(undisturbed, gpu_ids)
             for fault in EXPECTED_INCIDENTS:
-                # A job must get that far to meet its fault.
+                # The fault comes halfway through training, so test it only if a job gets that far.
                 if undisturbed.values_by_rank("halfway"):
                     progress(f"training with the fault {fault} ...")
                     spec = build_job_spec(fault, len(gpus), state_bytes, visibility_variable)
@@ -158,10 +159,12 @@ def _print_report(
         ("CHECK", "", "FOUND"),
         ((one.name, "FAIL" if one.status == "fail" else one.status, one.detail) for one in checks),
     )
+    # The failed checks of one job have the same excerpt, so print each once, and an empty one
+    # never.
     printed_excerpts = {""}
     for check in checks:
         if check.remedy:
             show.print_line(f"\n{check.name}: {check.remedy}")
-        if check.excerpt not in printed_excerpts:  # the checks of one job share theirs
+        if check.excerpt not in printed_excerpts:
             printed_excerpts.add(check.excerpt)
             print(textwrap.indent(check.excerpt, "    "))

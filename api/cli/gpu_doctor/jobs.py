@@ -48,7 +48,8 @@ def build_job_spec(
 def run_job(client: Client, spec: dict[str, Any]) -> DoctorJobResult:
     """Run the job for at most JOB_LIMIT_S seconds, then delete it with its checkpoint.
 
-    A job named after a drill gets that drill.
+    If the job's name is a fault that the server can inject (a drill), such as "kill", the job gets
+    that fault.
     """
     name = spec["name"]
     ranks = spec["resources"]["processes_per_node"]
@@ -58,7 +59,8 @@ def run_job(client: Client, spec: dict[str, Any]) -> DoctorJobResult:
         outcome = _follow_job(client, job_id, ranks, drill)
     except ClientError as error:
         outcome = DoctorJobResult(f"a request to the server failed: {error}", [{}] * ranks)
-    with suppress(ClientError):  # if the job stays, the next one says why it cannot start
+    # Free the GPUs for the next job. If that fails, the next job reports why it cannot start.
+    with suppress(ClientError):
         if client.get(name)["state"] not in FINAL:
             client.cancel(name, force=True)
         client.delete(client.wait(name, CANCEL_S)["id"])
@@ -66,7 +68,11 @@ def run_job(client: Client, spec: dict[str, Any]) -> DoctorJobResult:
 
 
 def _follow_job(client: Client, job_id: str, ranks: int, drill: str | None) -> DoctorJobResult:
-    """Wait for the job to end. Once all ranks are halfway, inject ``drill`` into the last one."""
+    """Wait for the job to end, and return what happened.
+
+    ``drill``: a fault to inject once into the last rank, when all ranks have logged that they are
+    halfway through training.
+    """
     deadline = time.monotonic() + JOB_LIMIT_S
     while (job := client.get(job_id))["state"] not in FINAL and time.monotonic() < deadline:
         if (
@@ -91,6 +97,7 @@ def _follow_job(client: Client, job_id: str, ranks: int, drill: str | None) -> D
         parse_rank_reports(log, ranks),
         client.incidents(job_id),
         warnings,
+        # The log, without the lines in which ranks report values.
         REPORT_LINE.sub("", log),
     )
 

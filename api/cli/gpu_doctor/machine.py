@@ -53,6 +53,8 @@ def find_gpus() -> tuple[dict[str, Any], list[DetectedGpu] | None]:
             }
     if inventory["gpus"] is None:
         return inventory, None
+    # PyTorch numbers the visible GPUs from 0. Get their ids in the variable that lists them, such
+    # as CUDA_VISIBLE_DEVICES.
     names = usable_gpus(inventory["variable"], os.environ, len(inventory["gpus"])) or []
     return inventory, [
         DetectedGpu(name, **gpu) for name, gpu in zip(names, inventory["gpus"], strict=False)
@@ -115,8 +117,10 @@ def redact_private_data(text: str) -> str:
     }
     with suppress(KeyError, OSError):  # a container's user may have no name
         replacements[getpass.getuser()] = "<user>"
+    # ``ANONYMOUS`` names, such as root, reveal nothing and stay.
     for word in sorted(replacements.keys() - ANONYMOUS, key=len, reverse=True):
         # Match only where no letter or digit touches the word.
         text = re.sub(rf"(?<![^\W_]){re.escape(word)}(?![^\W_])", replacements[word], text)
     text = re.sub(r"/home/[^/\s]+", "~", text)
+    # A run of 64 hex digits may be a token or a key.
     return re.sub(r"\b[0-9a-f]{64}\b", "<secret>", text)

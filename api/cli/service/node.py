@@ -18,15 +18,18 @@ NOTICE_S = 5.0  # for the server to see that the node has left
 def replace_membership(
     state_dir: Path, url: str, token: str, machine: MachineOptions, say: Callable[[str], None]
 ) -> None:
-    """Join again while the service runs, and leave it stopped.
+    """Stop the node's running service, and ask the server at ``url`` to admit this machine again.
 
-    If a check fails, it continues as before. Raises as ``join_client.request_membership``.
+    After a success, the service stays stopped, and the caller starts it with the new membership.
+    After a failure, it runs again with the old one. Raises as ``join_client.request_membership``.
     """
-    # An expired token must not interrupt jobs.
+    # Try the token with a harmless request first, so that an expired one interrupts no jobs.
     PinnedServer(url, token).post(messages.FACTS, None, messages.ServerFacts)
     systemd.stop_unit(units.NODE, say)
     try:
         say("checking this machine ...")
+        # The server refuses a machine that is in the cluster already, so give it time to see that
+        # we have left.
         time.sleep(NOTICE_S)
         membership.save_membership(state_dir, join_client.request_membership(url, token, machine))
     except BaseException:
@@ -46,6 +49,7 @@ def install_node_service(
         systemd.PROGRAM, node_drain.read_drain_seconds(), systemd.list_mounts()
     )
     systemd.stop_unit(units.NODE, say)
+    # The service has stopped, so a node that still runs is a `keepstep join` outside of it.
     membership.require_no_node(state_dir)
     say(f"starting {units.NODE}, which waits for the cluster at {head} ...")
     return systemd.install_unit(units.NODE, unit, {**variables, systemd.STATE_DIR: str(state_dir)})

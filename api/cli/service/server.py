@@ -43,6 +43,8 @@ def choose_state_dir(state_dir_option: Path | None) -> Path:
             f"--service: runs as root, but {folder} belongs to "
             f"{describe_owner(folder.resolve())}; {_explain_takeover(folder)}"
         )
+    # The service would start empty in root's default folder. Look for an earlier installation in
+    # the home of the user who ran sudo, and where release 0.2 kept it.
     if explicit_dir is None and not _had_server(folder):
         sudo_user_dir = Path(
             os.path.expanduser(f"~{os.environ.get('SUDO_USER', '')}/.local/state/keepstep")
@@ -86,13 +88,15 @@ def install_server_service(
         resolve_host(settings.cluster_host)  # a typo must not stop the running service
     prepare_state_dir(settings.state_dir)
     systemd.stop_unit(units.SERVER, say)
+    # The service has stopped, so a server that still holds the lock was started by hand.
     if server_record.is_lock_held(settings.state_dir):
         raise SettingsError(
             f"--service: a server already runs on {settings.state_dir}; "
             "stop it with Ctrl-C, and run this command again"
         )
     with server_record.hold_state_lock(settings.state_dir):
-        # A reboot would kill a cluster outside the unit before its jobs are saved.
+        # A Ray cluster that still runs is outside the unit, so a reboot would kill it before its
+        # jobs are saved. End it now, and let the service start a new one.
         if embedded_cluster.find_cluster(settings.state_dir):
             maintenance.save_and_end_cluster(settings, "must restart inside the service", say)
     option_values = {
@@ -103,7 +107,8 @@ def install_server_service(
     options = [f"{name}={value}" for name, value in option_values.items() if value is not None]
     say(f"starting {units.SERVER} ...")
     unit = units.render_server(systemd.PROGRAM, options, systemd.list_mounts())
-    # Don't roll back once the jobs' files have moved: the old unit points to outdated ones.
+    # If the new unit fails to start, ``install_unit`` restores the old one. Forbid that if the
+    # failed start has moved the jobs' files to a new storage: the old unit names outdated files.
     storage_before = load_storage(settings.state_dir)
     systemd.install_unit(
         units.SERVER,
@@ -146,6 +151,7 @@ def _collect_variables(settings: ServerSettings) -> dict[str, str]:
     }.items():
         if path is not None and not path.is_absolute():
             values[name] = path.absolute()
+    # The URL of an SQLite database may have a relative path too.
     database = sqlite_path(settings.database_url)
     if database and "KEEPSTEP_DATABASE_URL" in os.environ:
         values["DATABASE_URL"] = make_url(settings.database_url).set(database=str(database))

@@ -114,6 +114,8 @@ def install_unit(
     report = _try_unit(name, unit, variables)
     if report is not None:
         return report
+    # The start has failed. After a first installation, remove the new variables. After an update,
+    # go back to the old ones, and to the old unit if it was enabled.
     advice = f"Fix the cause, and run this command again. Its output:\n{_read_journal(name, began)}"
     _systemctl("stop", name)
     if not previous_variables:  # later commands must not adopt what has failed
@@ -154,8 +156,10 @@ def _wait_until_ready(name: str) -> str | None:
     first_pid = _read_unit_status(name)["MainPID"]
     while time.monotonic() < deadline:
         state = _read_unit_status(name)
+        # Another pid means that the process has ended, and systemd has restarted it.
         if state["ActiveState"] != "active" or state["MainPID"] != first_pid:
             return None
+        # The process sets this text with the function from ``take_notifier``.
         if state["StatusText"].startswith(READY_PREFIX):
             return state["StatusText"].removeprefix(READY_PREFIX)
         time.sleep(POLL_S)

@@ -48,6 +48,7 @@ def choose_value_ticks(scale: AxisScale) -> list[float]:
     if scale.high - scale.low < 1e-300:  # all values are equal
         return [scale.low]
     if scale.log:
+        # Use powers of ten. If there are few, add their triples. If there are many, skip some.
         powers = range(math.floor(math.log10(scale.low)), math.floor(math.log10(scale.high)) + 1)
         factors = (1, 3) if len(powers) <= 3 else (1,)
         stride = math.ceil(len(powers) / 6)
@@ -65,6 +66,7 @@ def choose_value_ticks(scale: AxisScale) -> list[float]:
 def choose_time_ticks(scale: AxisScale) -> list[tuple[float, str]]:
     """Return round Unix times with their labels in the reader's zone. Midnight shows the date."""
     min_interval_s = (scale.high - scale.low) / TIME_TICKS
+    # Take the shortest round interval that gives few enough ticks. Beyond those, take whole days.
     whole_days_s = math.ceil(min_interval_s / DAY) * DAY
     interval_s = next(
         (seconds for seconds in INTERVALS_S if seconds >= min_interval_s), whole_days_s

@@ -60,8 +60,10 @@ def draw_deviations(by_rank: Mapping[int, float], slow: int | None) -> Markup:
     for number, group in enumerate(groups):
         x = number * slot_width
         deviation = max(by_rank[rank] for rank in group)
+        # A slower rank points up, and a faster one down. The largest deviation gets the full
+        # height.
         up_px = max(-max_down_px, deviation / top_deviation * max_up_px)
-        css_class = "odd" if slow in group else "even"
+        css_class = "odd" if slow in group else "even"  # "odd" stands out
         top_y = baseline_y - max(up_px, 0)
         height_px = max(2, abs(up_px))
         bar = Markup('<rect class="{}" x="{:.2%}" width="{:.2%}" y="{:.0f}" height="{:.0f}"/>')

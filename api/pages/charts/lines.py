@@ -190,6 +190,7 @@ class ChartDrawing:
                 f'<line x2="100%" y1="{y}" y2="{y}"/>'
                 f'<text x="-10" y="{y + 4}" text-anchor="end">{label}</text>'
             )
+        # If x counts something, such as steps, leave out ticks between whole numbers.
         x_is_integer = all(
             point.x % 1 == 0 for series in self.chart.series for point in series.points
         )
@@ -217,6 +218,8 @@ class ChartDrawing:
         segments = _split_at_gaps(points, lambda point: _is_finite(point.y))
         visible_points = [point for segment in segments for point in segment]
         line = "".join(self._line_path(segment) for segment in segments)
+        # A few points each get a symbol, and a bar from ``low`` to ``high``. With many, that range
+        # becomes a band.
         if len(points) <= MAX_MARKED_POINTS:
             bars = "".join(
                 self._error_bar_path(point) for point in visible_points if _has_range(point)
@@ -235,6 +238,8 @@ class ChartDrawing:
             stride = max(1, len(visible_points) // 4)
             first = stride * (number + 1) // (MAX_SERIES + 1)
             marked_points = [*visible_points[first::stride], *visible_points[-1:]]
+        # The paths stretch with the chart's width. The symbols are placed outside of them, so they
+        # keep their shape.
         paths = (
             f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" preserveAspectRatio="none">'
             f'{spread}<path class="lc-line" d="{line}"/></svg>'
@@ -296,6 +301,8 @@ class ChartDrawing:
     def _draw_columns(self) -> Iterator[str]:
         """Cut the plot into invisible columns, which show their values on hover or focus."""
         column_xs = self._choose_column_xs()
+        # Neighboring columns meet halfway between their x values. Positions are shares of the
+        # width, from 0 to 1.
         midpoints = [
             (self.x.share(left) + self.x.share(right)) / 2 for left, right in pairwise(column_xs)
         ]

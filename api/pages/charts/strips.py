@@ -28,7 +28,7 @@ class CapacitySummary:
 
 
 def draw_progress_bar(step: int, goal: int, incidents: Iterable[int]) -> Markup:
-    """Draw a job's progress, with a cut at the step of each incident."""
+    """Draw a job's progress, with a thin gap (a cut) at each of the steps in ``incidents``."""
     # Round each position down to an even percentage, so that close incidents share a cut.
     cut_percents = {min(50 * incident_step // goal, 50) * 2 for incident_step in incidents}
     cuts = "".join(f"M{x} 0v12" for x in sorted(cut_percents))
@@ -43,7 +43,8 @@ def draw_progress_bar(step: int, goal: int, incidents: Iterable[int]) -> Markup:
 def draw_capacity_strip(capacity: CapacitySummary) -> Markup:
     """Draw a bar for each GPU or CPU, grouped by node.
 
-    A large cluster gets one bar for each kind of use.
+    A large cluster instead gets one bar for each use: in use, free, out of service and lost. A use
+    is also the bar's CSS class.
     """
     device_count = capacity.total.total()
     # Each slot is (use, width). The widths and ``gap`` have the same unit as ``total_width``.

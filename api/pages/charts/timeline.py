@@ -2,7 +2,8 @@
 
 x is in percent and y in pixels, so the chart fills any width while its text keeps its size. Things
 that would overlap are drawn once. That limits the size of the markup, however long the job ran.
-Times are Unix seconds.
+Times are Unix seconds. An attempt is one placement of the job on nodes, and an incident is one
+failure with its recovery. ``axis.share(time)`` is a position from 0 to 1.
 """
 
 from __future__ import annotations
@@ -77,7 +78,8 @@ def draw_timeline(run: JobTimeline) -> Markup:
     height = CURVE_Y + CURVE_HEIGHT + 8 if run.points else SAVES_Y + 10
     attempt_starts = [start for start, _ in run.attempts.values()]
     nonfinite_times = [point.at for point in run.points if point.mean is None]
-    # Each layer is an SVG path, by its CSS class.
+    # Each layer is an SVG path, by its CSS class. Starts and recoveries ("again") shade the chart
+    # down to its bottom. A seam separates two attempts. "nonfinite" marks where the metric was NaN.
     layers = {
         "start": _draw_boxes(axis, run.starts, BAR_Y, height - BAR_Y),
         "again": _draw_boxes(axis, run.recoveries, BAR_Y, height - BAR_Y),
@@ -200,6 +202,7 @@ def _draw_curve(run: JobTimeline, height: int) -> Iterator[str]:
         x = round(run.axis.share(point.at) * WIDTH, 1)
         if point.mean is not None:
             position = f"{x:g} {y_pixel(point.mean):g}"
+            # After a gap, begin a new line. With "h0", even a single point is visible.
             line += f"L{position}" if previous_has_mean else f"M{position}h0"
         if point.low is not None and point.high is not None:
             is_hidden_by_line = (
@@ -208,6 +211,7 @@ def _draw_curve(run: JobTimeline, height: int) -> Iterator[str]:
             if not is_hidden_by_line:
                 ranges += f"M{x:.0f} {y_pixel(point.low):.0f}V{y_pixel(point.high):.0f}"
         previous_has_mean = point.mean is not None
+    # Draw the paths over the grid lines, then a dot at the newest value, and the grid's labels.
     ticks = choose_value_ticks(scale)
     yield _draw_layers(
         {
@@ -238,6 +242,7 @@ def _draw_markers(run: JobTimeline) -> Iterator[str]:
         if len(marks) > 1:
             text += f" {len(marks) - 1:,} more around this time."
         href = escape(mark.href)
+        # "hit" is an invisible area for the pointer, and "bite" is a notch in the attempt's bar.
         shape = (
             '<path class="hit" d="M-9-6h18v56H-9z"/><path class="bite" d="M-4 17h8l-4 7z"/>'
             f'<path d="{SHAPES[mark.shape]}"/>'

@@ -52,11 +52,13 @@ async def curves_page(
 
     def render() -> Response:
         matching_jobs, _ = here.queries.jobs(None, {}, threads.PAGE, None, q.strip())
+        # Offer only jobs that have had an attempt to run, because the others have no metrics.
         addable_jobs = [other for other in matching_jobs if other.attempt and other.id not in jobs]
         metric_names = {shown_metric}
         for curve in curves:
             metric_names.update(curve.names)
         metric_names.discard("")
+        # Build the menu as the job's page does, which limits its size.
         menu = TimelineCurve(shown_metric, sorted(metric_names)).menu
         return render_page(
             request,
@@ -101,6 +103,8 @@ async def read_curves(
     async def read_points(curve: JobCurve) -> JobCurve:
         return await read_in_pool(add_points, curve) if metric in curve.names else curve
 
+    # First read only the names of each job's metrics, because the default metric depends on all of
+    # them.
     curves = await asyncio.gather(*(read_in_pool(add_names, JobCurve(job)) for job in jobs))
     if not metric:
         metric = choose_main_metric({name for curve in curves for name in curve.names}) or ""

@@ -32,7 +32,8 @@ def feed_page(
     else:
         topics = [FeedTopic(show)]
     items, next_cursor = here.queries.feed.page(topics, threads.PAGE, cursor)
-    # If the default view has several pages, older trouble could hide on a later one.
+    # If the default view has several pages, older trouble could hide on a later one. So its first
+    # page begins with an overview of the last month's trouble.
     needs_overview = next_cursor is not None and cursor is None and show == "notable"
     overview = _build_overview(here, now - 30 * DAY) if needs_overview else []
     return render_page(
@@ -49,7 +50,11 @@ def feed_page(
 
 
 def _build_overview(use_cases: UseCases, since: float) -> list[FeedItem]:
-    """Return the trouble of jobs and nodes since the Unix time ``since``, ranked for the reader."""
+    """Return the trouble of jobs and nodes since the Unix time ``since``, ranked for the reader.
+
+    Trouble that is over is marked, and ranks lower. A node's trouble is over if the node is in
+    service again.
+    """
     advice_by_node = {view.record.name: view.advice for view in use_cases.nodes.stored()}
     in_service = [
         name
@@ -59,6 +64,7 @@ def _build_overview(use_cases: UseCases, since: float) -> list[FeedItem]:
     items = use_cases.queries.feed.list_trouble(since, in_service) + feed.sum_up_warnings(
         advice_by_node
     )
+    # For some reasons, only the job's record and its warnings show whether the trouble is over.
     jobs = use_cases.queries.jobs_by_id(
         {item.job_id for item in items if item.job_id and item.reason in feed.DECIDED_BY_JOB}
     )

@@ -1,4 +1,9 @@
-"""The page of one job, its long lists, and the page of one incident."""
+"""The page of one job, its long lists, and the page of one incident.
+
+An attempt is one placement of the job on nodes, and an incident is one failure with its recovery.
+The job's ledger has its attempts, each with its time and cost. Sweeps and studies are jobs that run
+other jobs. An open page polls: its script fetches the page again every few seconds.
+"""
 
 from __future__ import annotations
 
@@ -86,6 +91,8 @@ async def job_page(
     time_ranges = list_time_ranges(job, attempts, incidents, here.clock.now()) if attempts else {}
     if span not in time_ranges:
         span = "all"
+    # The curve comes from storage, which may be slow. The first load waits only briefly, because a
+    # later poll can add the curve.
     curve = TimelineCurve()
     if attempts:
         since = None if span == "all" else time_ranges[span].axis.low
@@ -109,6 +116,7 @@ def _render_experiment(
     """Render the report of a sweep or a study. ``sort``: the column to sort a sweep's table by."""
     report = use_cases.reports.report(job, MAX_MEMBERS)
     is_sweep = job.spec.sweep is not None
+    # One extra event tells the template that there are more.
     events, _ = use_cases.queries.events(job.id, OVERVIEW_ROWS + 1, None, newest_first=True)
     return _render_job_page(
         request,
@@ -125,6 +133,7 @@ def _render_experiment(
 
 
 async def _list_outputs(use_cases: UseCases, job: Job) -> list[JobFileEntry]:
+    """Return the stored outputs of a job that has succeeded; none if its storage fails."""
     if job.spec.outputs and job.state is JobState.SUCCEEDED:
         with suppress(Unavailable, RefusedError):  # the list of all files shows the error
             return await threads.get_metrics_pool(job.spec.checkpoint.storage).run_within(
@@ -218,9 +227,11 @@ def _read_warnings(use_cases: UseCases, job: Job) -> list[JobEvent]:
 
 
 def _read_curve(history: MetricHistory, wanted_metric: str, since: float | None) -> TimelineCurve:
-    """Read one metric from the Unix time ``since`` on.
+    """Read the points of one metric from the Unix time ``since`` on; None: all of them.
 
-    The history is ordered by step, so a first, coarse read finds that step.
+    The history can be read only from a step, not from a time. So a first read of the whole curve
+    finds the last step before ``since``. A second one spends all its points on the steps from
+    there.
     """
     names = history.names()
     name = wanted_metric if wanted_metric in names else choose_main_metric(names)
@@ -259,6 +270,7 @@ def _render_overview(
     ranks = performance.build_rank_rows(rank_reports)
     forecast = use_cases.costs.forecast([job])[job.id]
     checkpoints, _ = use_cases.queries.checkpoints(job.id, TIMELINE_CHECKPOINTS, None)
+    # One extra event tells the template that there are more.
     events, _ = use_cases.queries.events(job.id, OVERVIEW_ROWS + 1, None, newest_first=True)
     warnings = _read_warnings(use_cases, job)
     gpu_chart = None
@@ -331,8 +343,9 @@ def _list_incident_views(
     }
     if not indexes or use_cases.costs.currency is None:
         return [*views.values()], next_cursor
+    # Price only the incidents from this page's oldest on. ``costs[0]`` belongs to that one.
     oldest_index = indexes[-1]
-    costs = use_cases.costs.sum_by_incident(job.id, incidents, oldest_index)  # from that one on
+    costs = use_cases.costs.sum_by_incident(job.id, incidents, oldest_index)
     priced_views = [
         replace(view, cost=costs[index - oldest_index].cost()) for index, view in views.items()
     ]
@@ -361,7 +374,10 @@ def _render_list(
 
 
 def _list_trials(use_cases: UseCases, study: Job) -> list[Job]:
-    """Return the newest trials, oldest first. Large specs need several pages."""
+    """Return the newest trials of a study, which are the jobs that it has run, oldest first.
+
+    If their specs are large, a query returns fewer jobs than asked for, so this may take several.
+    """
     trials, cursor = use_cases.queries.jobs(None, {}, MAX_MEMBERS, None, member_of=study.id)
     while cursor and len(trials) < MAX_MEMBERS:
         more, cursor = use_cases.queries.jobs(

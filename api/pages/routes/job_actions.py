@@ -81,6 +81,8 @@ def set_limit(here: ServerContext, ref: JobRefParam, form: CheckedForm) -> Respo
 @router.post("/drill")
 def drill(here: ServerContext, ref: JobRefParam, form: CheckedForm) -> Response:
     drill_form = validate_form(DrillForm, form)
+    # A drill injects a real fault. Use up the form's key, so that sending the form twice injects
+    # only one.
     if not here.use_ticket(f"drill {drill_form.key}", here.clock.now()):
         raise HttpError(
             409,

@@ -40,6 +40,7 @@ def jobs_page(
     try:
         labels = parse_labels([label] if label else [])
     except HttpError as error:
+        # A malformed label is ignored, and the page shows the problem.
         labels = {}
         problem = error.errors[0]["message"]
     filters = {"state": state, "q": q, "label": label, "project": project, "user": user}
@@ -55,6 +56,7 @@ def jobs_page(
     totals = here.costs.sum_by_job([job.id for job in jobs])
     forecasts = here.costs.forecast(jobs, only_limited=True)
     incidents = here.queries.incident_steps([job.id for job in jobs if not job.state.final])
+    # Count the jobs in each state: in the whole cluster, and among those that match the filters.
     all_counts = here.queries.job_counts({}, "")
     is_filtered = labels or q or project or user
     counts = here.queries.job_counts(labels, q, project, user) if is_filtered else all_counts

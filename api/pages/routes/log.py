@@ -40,6 +40,7 @@ async def log(
     generation: OptionalNumberParam = None,
 ) -> Response:
     job = await threads.STREAMS.run(here.service.job, ref)
+    # If the search fails, the page still appears, without lines and with the problem.
     matches = LogSearchResult([], complete=True)
     status = 200
     problem = ""
@@ -53,6 +54,7 @@ async def log(
         problem = f"{error}; try again"
 
     def render() -> Response:
+        # This drops the lines that do not fit on a page.
         lines = build_log_rows(matches, search)
         result = {
             "lines": lines,

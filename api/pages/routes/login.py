@@ -1,4 +1,9 @@
-"""Signing in and out."""
+"""Signing in and out.
+
+A browser gets a session cookie in exchange for a token, for a login link that works once, or
+through single sign-on. A principal is the user behind any of these. ``verifier.refuse`` logs a
+failed try and delays its answer, which slows down guessing.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +47,7 @@ async def login_form(request: Request, next: str = HOME, code: str = "") -> Resp
     """Show the form, or exchange the ``code`` of a login link for a session."""
     verifier = credentials.get_verifier(request)
     next_path = choose_redirect_path(next)
+    # This is None if there is no code, or if it is forged or expired.
     link_id = verifier.links.read_ticket_id(code)
     signed_in = await verifier.verify_session(request)
     link_principal = None if link_id is None else await verifier.verify_ticket(request, link_id)
@@ -78,7 +84,8 @@ async def sign_in(request: Request) -> Response:
     if principal is None:
         await verifier.refuse(request, "the token is unknown, revoked or expired")
         return _render_login_form(request, next_path, "token")
-    # Another site must not sign this browser in as some other user.
+    # Another site must not sign this browser in with a user's token that it knows. The server's
+    # own token, for which ``principal.token`` is None, is exempt.
     if (
         principal.token is not None
         and "origin" in request.headers
@@ -94,6 +101,7 @@ async def sign_in(request: Request) -> Response:
 async def to_provider(request: Request, next: str = HOME) -> Response:
     """Start single sign-on: send the browser to the identity provider."""
     provider = _require_provider(request)
+    # Remember where to go afterward, in the cookie that lasts for this sign-in.
     request.session["next"] = choose_redirect_path(next)
     async with provider.slot():
         return await provider.redirect_to_provider(request)
@@ -106,6 +114,7 @@ async def from_provider(request: Request) -> Response:
     verifier = credentials.get_verifier(request)
     next_path = request.session.pop("next", HOME)
     try:
+        # This limits how many sign-ins wait for the provider at once.
         async with provider.slot():
             email = await provider.fetch_verified_email(request)
         principal = await credentials.LOOKUPS.run_with_timeout(
@@ -163,7 +172,8 @@ async def _start_session(
     """Start a session, or renew the current one so that forms in other tabs stay valid."""
     verifier = credentials.get_verifier(request)
     current_session = None
-    # The first admin can sign in without the database, to see what is wrong.
+    # Both calls need the database. The server's own token does not, so its admin can still sign
+    # in during an outage, to see what is wrong.
     with suppress(Unavailable):
         current_session = await verifier.sessions.read_active(request)
         await verifier.record_login(request, principal, login_method)

@@ -41,6 +41,7 @@ def nodes_page(
     on_page, next_cursor = paginate(
         sorted(matching, key=lambda record: urgency[record.name]), threads.PAGE, cursor
     )
+    # Adding each node's jobs and advice is slow, so do it only for the nodes on this page.
     views = here.nodes.explain(on_page)
     usage = here.nodes.usage(views)
     return render_page(
@@ -110,6 +111,7 @@ def act_on_node(
                 view = service.check(name, reason)
             case "clear":
                 view = service.clear(name, reason, form.get("condition") or None)
+    # Show the form again, with the reason for the refusal.
     except RefusedError as refused:
         return _render_confirmation(
             request, here.nodes.stored_node(name).record, [action], form, refused
@@ -157,6 +159,7 @@ def _render_confirmation(
     """Render the form that confirms ``actions``, with the error of a refused try if any."""
     if refused is None:
         status = 200
+    # The user's input is invalid. Without a field, the node's state forbids the action.
     elif refused.field:
         status = 422
     else:

@@ -1,5 +1,8 @@
 """Submits and retries jobs in three stages: edit the spec, review it with its plan, start.
 
+``parent`` is the job to retry, or None for a new job. A bundle is a zip of a job's code, which the
+server stores under its SHA-256.
+
 Invariants: the form carries all state; only "start" creates a job; each review has its own
 idempotency key, so it starts at most one.
 """
@@ -98,6 +101,7 @@ async def _handle_stage(
     ``parent``: the job to retry; None for a new job.
     """
     if draft.stage != "start":
+        # Only the stage "start" creates a job, so the audit log must not call the others a submit.
         use_cases.principal.audit(action="JobDraft")
     if draft.stage == "edit":
         return _render_editor(request, parent, draft)
@@ -108,6 +112,7 @@ async def _handle_stage(
             spec_form.parse_spec, draft.spec, draft.bundle, parent.spec if parent else None
         )
         if spec.bundle is not None:
+            # Renewing the bundle keeps it from being removed before the job is saved.
             is_stored = await threads.BUNDLES.run_with_timeout(use_cases.bundles.renew, spec.bundle)
             if not is_stored:
                 raise InvalidSpecError(
@@ -130,6 +135,7 @@ async def _handle_stage(
     ) as error:
         return _render_editor(request, parent, draft, 422, *_list_problems(error))
     except Unavailable as error:
+        # A start may have created the job before it failed.
         advice = (
             "check the list of jobs before you try again" if draft.stage == "start" else "try again"
         )
@@ -162,11 +168,14 @@ def _render_review(
 ) -> Response:
     """Render the stage before the start: the full spec, what a retry changes, and the plan."""
     changes = spec_form.diff_specs(_submitted_spec(parent), spec) if parent else {}
+    # ``origin`` is the checkpoint that the job would start from, if any.
     if parent is None:
         origin = use_cases.validator.starts_from(use_cases.validator.with_defaults(spec))
     else:
         spec = with_changes(_submitted_spec(parent), changes)
         origin = use_cases.submission.retry_starts_from(parent, draft.start_step())
+    # Fill in the resources that KeepStep chooses. The plan says where the job would run, or why it
+    # would wait.
     complete_spec = use_cases.validator.with_defaults(spec)
     warnings = use_cases.validator.check_script(complete_spec)
     plan = serialize_plan(
@@ -195,6 +204,7 @@ def _submitted_spec(job: Job) -> JobSpec:
 def _start_job(
     use_cases: UseCases, parent: Job | None, draft: SubmissionDraft, spec: JobSpec
 ) -> Job:
+    """Submit or retry the job. If the form was sent before, its key returns the same job again."""
     if parent is None:
         job, _ = use_cases.submission.submit(spec, str(draft.key), fingerprint_spec(spec))
         return job

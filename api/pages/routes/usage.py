@@ -53,6 +53,7 @@ def usage_page(
     until = datetime.combine(last, time(), UTC).timestamp() + DAY
     if csv:
         return _download_csv(here, group_by, since, until, f"usage-{first}-to-{last}.csv")
+    # The chart always shows days, while the table has the grouping that the user has chosen.
     days, totals = here.costs.usage("day", since, until)
     days = usage.fill_missing_days(days, first, min(last, today))
     idle = here.costs.idle(since, until)
@@ -83,6 +84,7 @@ def usage_page(
         rows=rows,
         count=len(groups),
         labels=here.queries.label_names(),
+        # Usage includes deleted jobs, so find out which of the rows still have a job to link to.
         existing=here.queries.job_names(
             [row.key or "" for row in rows] if group_by == "job" else []
         ),

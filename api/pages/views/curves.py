@@ -50,6 +50,7 @@ def build_comparison_chart(
         xs_by_curve = [[float(step) for step, *_ in curve.points] for curve in drawn]
         x_unit = 1
         x_axis = ChartAxis("Step", formats.count)
+    # A band shows the lowest and highest values around each mean. Many bands would hide the lines.
     shows_bands = len(drawn) <= MAX_BANDS
     name_counts = Counter(curve.job.name for curve in drawn)
     series = []

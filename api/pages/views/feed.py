@@ -1,4 +1,4 @@
-"""The rows of the feed. PURE."""
+"""The rows of the feed, which lists the events of all jobs and nodes. PURE."""
 
 from __future__ import annotations
 
@@ -89,11 +89,10 @@ def build_feed_row(item: FeedItem, now: float) -> FeedRow:
 def sum_up_warnings(nodes: Mapping[str, NodeAdvice]) -> list[FeedItem]:
     """Return one item for all nodes that work despite a warning, if any.
 
-    It is built from their status, because their newest event may be about something else.
+    The item describes the newest warning, and counts the other nodes. It comes from the nodes'
+    status and not from their events, because a node's newest event may be about something else.
     """
-    warned_nodes = [
-        latest_node for latest_node, advice in nodes.items() if advice.status is NodeStatus.WARNING
-    ]
+    warned_nodes = [name for name, advice in nodes.items() if advice.status is NodeStatus.WARNING]
     if not warned_nodes:
         return []
     latest_node = max(warned_nodes, key=lambda each: nodes[each].since)
@@ -110,13 +109,18 @@ def sum_up_warnings(nodes: Mapping[str, NodeAdvice]) -> list[FeedItem]:
 
 
 def has_overcome(job: Job, item: FeedItem, warnings: Sequence[JobEvent]) -> bool:
-    """Return whether the job's record shows that the trouble of ``item`` is over."""
+    """Return whether the job's record shows that the trouble of ``item`` is over.
+
+    An unreachable job must run again. The other trouble, such as a NaN loss, must be cured: the job
+    has rolled back to an earlier state, and has trained past the problem.
+    """
     # Ask the job's state, because no `Recovered` event follows if the ranks just kept training.
     if item.reason == Reason.UNREACHABLE:
         return (
             job.state in (JobState.RUNNING, JobState.SUCCEEDED) and job.reason != Reason.UNREACHABLE
         )
-    # A `Diverged` warning follows this event in the same generation, and both end together.
+    # A rollback cures only warnings, and this event is not one. But a `Diverged` warning follows it
+    # in the same generation (one start of the ranks), so ask about that warning.
     if item.reason == Reason.NON_FINITE:
         diverged_generations = {
             (warning.attempt, warning.generation)

@@ -30,6 +30,8 @@ def build_gpu_chart(history: Sequence[GpuSample], since: float, now: float) -> L
     tick_labels = dict(choose_time_ticks(AxisScale(first_at, max(samples[-1].at, first_at + 1))))
     time_axis = ChartAxis(
         "Time",
+        # Ticks get their round labels. Any other time, as in the readout of a point, is shown
+        # exactly.
         lambda at: tick_labels.get(at) or formats.when(at, now, seconds=True),
         ticks=list(tick_labels),
     )
@@ -48,6 +50,7 @@ def _build_points(readings: Sequence[tuple[float, PercentRange | None]]) -> list
     newest_at, _ = readings[-1]
     points: list[ChartPoint] = []
     for at, percents in readings:
+        # Older readings are kept further apart, so what counts as a gap depends on their age.
         if points and is_gap(points[-1].x, at, newest_at):
             points.append(ChartPoint((points[-1].x + at) / 2, None))
         points.append(ChartPoint(at, *percents) if percents else ChartPoint(at, None))

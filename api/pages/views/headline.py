@@ -42,6 +42,11 @@ class JobHeadline:
 def build_headline(
     job: Job, totals: LedgerTotals, forecast: CostForecast, ranks: Sequence[RankReport], now: float
 ) -> JobHeadline:
+    """Compute the figures at the top of a job's page.
+
+    The time since the last step appears only if it exceeds both ``QUIET_S`` and the duration of
+    ``QUIET_STEPS`` recent steps. ``totals``: the job's time and cost, by what they were spent on.
+    """
     recent = job.pace.recent
     step_s = recent.stepping_s / recent.steps if recent.steps > 0 else 0
     last_step_at = max((rank.step_at for rank in ranks if rank.step_at), default=now)

@@ -88,7 +88,10 @@ def describe_progress(job: Job) -> str:
 
 def explain_state(job: Job, now: float) -> str:
     """Explain the job's state in sentences. Return "" if state and progress say it all."""
+    # Only a sweep or a study has a ``set_state``. Its message is always shown.
     is_experiment = job.set_state is not None
+    # With ``PARENT_ENDED``, no user has cancelled the job: a job in its `after` has ended in the
+    # wrong state. That needs an explanation.
     ended_as_asked = (
         job.state in (JobState.SUCCEEDED, JobState.CANCELLED) and job.reason != Reason.PARENT_ENDED
     )

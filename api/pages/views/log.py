@@ -44,6 +44,8 @@ def build_log_rows(result: LogSearchResult, search: str) -> list[LogRow]:
     page_bytes = 0
     for line in result.lines:
         text = UNPRINTABLE.sub("", line.text)
+        # Estimate the HTML of this line: its text, its markup, and a heading if the ranks have
+        # restarted here.
         page_bytes += len(escape(text).encode()) + LINE_BYTES
         if search:
             page_bytes += MATCH_BYTES

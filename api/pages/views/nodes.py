@@ -1,5 +1,9 @@
 """What the pages show about nodes: who needs a person, the heat map, and the cluster's capacity.
 
+A condition is a finding about a node's health. The node's monitor has ``reported`` it, or the
+server has ``found`` it. Its action says what follows, from a mere record up to a drain. A node is
+one machine, with one or more Ray workers.
+
 PURE.
 """
 
@@ -72,6 +76,7 @@ def rate_urgency(record: NodeRecord) -> NodeUrgency:
         return NodeUrgency.NEEDS_YOU
     if record.automatic:  # KeepStep itself has cordoned it
         return NodeUrgency.NEEDS_YOU
+    # A fault is a condition that calls for a cordon or a drain.
     if has_problem and record.faults:
         return NodeUrgency.NEEDS_YOU
     if has_problem or record.cordon:
@@ -99,6 +104,8 @@ def summarize_capacity(records: Sequence[NodeRecord]) -> CapacitySummary:
         idle = sum(int(node.free_gpus if on_gpus else node.free_cpus) for node in record.workers)
         if not size:
             continue
+        # The keys are those of ``strips.USES``: "none" means lost, and "sick" means idle but out of
+        # service.
         if not record.reachable:
             nodes[record.name] = {"none": size}
         elif record.takes_jobs:
@@ -180,6 +187,8 @@ def split_remedy(view: NodeView) -> list[tuple[str, str]]:
 def build_node_row(view: NodeView, usage: Usage | None) -> NodeRow:
     record = view.record
     usage = usage or Usage()
+    # A reachable node that needs a person gets its own symbol. Other nodes get that of their
+    # status.
     shape = (
         "quarantined"
         if record.reachable and rate_urgency(record) is NodeUrgency.NEEDS_YOU

@@ -1,4 +1,9 @@
-"""Where the time of a job went, and how its ranks compare. PURE."""
+"""Where the time of a job went, and how its ranks compare. PURE.
+
+A job's ledger sorts the time in which it held nodes into buckets, such as waiting for data. A color
+of the chart covers one or more buckets. A rank's own work is the part of a step in which it loads
+and computes. All ranks have the same step time, so only their own work shows which one is slow.
+"""
 
 from __future__ import annotations
 

@@ -37,8 +37,10 @@ def format_spec(spec: JobSpec) -> str:
     Secrets, and variables that look like secrets, are null.
     """
     public_spec, _ = split_secret_values(spec)
+    # ``left_out`` is the client's list of files that it did not upload, which is not for editing.
     fields = public_spec.model_dump(mode="json", exclude_defaults=True, exclude={"left_out"})
-    # If these are left out, KeepStep chooses them. So keep them even if they equal the default.
+    # KeepStep chooses the resources in ``FOLLOW_GPUS`` if a spec leaves them out. So keep those
+    # that the user has set, even if they equal the default.
     explicit_resources = spec.resources.model_dump(include=set(FOLLOW_GPUS), exclude_unset=True)
     if explicit_resources:
         fields["resources"] = fields.get("resources", {}) | explicit_resources
@@ -54,9 +56,10 @@ def format_spec(spec: JobSpec) -> str:
 def parse_spec(text: str, bundle: str, parent: JobSpec | None) -> JobSpec:
     """Validate a spec as the REST API does.
 
-    ``bundle``, unless empty, replaces its code. Raises BadInput, InvalidSpecError, HttpError. In a
-    retry of ``parent``, a null variable gets its old value. A null secret stays null, which keeps
-    its old value too.
+    ``bundle``: the SHA-256 of stored code that replaces the spec's own, unless it is empty.
+    ``parent``: the spec of the job to retry. The form shows its secrets and secret-looking
+    variables as null. A variable that is still null gets its old value here. A secret stays null,
+    which tells the retry to keep its old value. Raises BadInput, InvalidSpecError, HttpError.
     """
     fields = dict(job_file.parse_job_file(text, "job spec"))
     if bundle:
@@ -85,6 +88,8 @@ def _fill_nulls(fields: dict[str, Any], key: str, old: dict[str, str]) -> list[s
 
 def diff_specs(parent: JobSpec, edited: JobSpec) -> dict[str, Any]:
     """Return the changes for a retry by dotted field name. None removes an entry."""
+    # A stored spec has no secret values to compare with, so each value that the user has entered is
+    # a change.
     spec, secrets = split_secret_values(edited)
     old = _flatten_spec(parent)
     new = _flatten_spec(spec)

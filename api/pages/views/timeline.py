@@ -90,6 +90,7 @@ def list_time_ranges(
     for key, (label, seconds) in RECENT.items():
         if seconds < end - start:
             ranges[key] = TimeRange(label, AxisScale(end - seconds, end))
+    # Also offer the time since just before the last failure, unless that failure has ended the job.
     if incidents:
         last = incidents[-1]
         has_ended_job = job.state.final and not last.recovered_at
@@ -107,7 +108,10 @@ def build_timeline(
     curve: TimelineCurve,
     now: float,
 ) -> JobTimeline:
-    """Collect what happened within ``axis``. A span that has not ended reaches the right edge."""
+    """Collect what happened within ``axis``. A span that has not ended reaches the right edge.
+
+    An attempt is one placement of the job on nodes. An incident is one failure and its recovery.
+    """
     spans = {
         attempt.number: (attempt.created_at, attempt.ended_at or axis.high) for attempt in attempts
     }

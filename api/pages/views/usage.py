@@ -136,6 +136,7 @@ def choose_unit(
     """Choose the unit for all amounts on the page. Prefer money, then GPU hours."""
     no_job_ran = not totals.held_s
     idle_time_has_price = idle is not None and idle.total.cost is not None
+    # Money needs a price for the jobs' time, or, if no job ran, for the idle GPUs.
     if currency and (totals.costs or (no_job_ran and idle_time_has_price)):
         return UsageUnit(currency)
     if any(totals.gpu_hours.values()) or no_job_ran:

@@ -56,6 +56,7 @@ async def put(here: ServerContext, request: Request, sha256: Sha256Param) -> Bun
         await threads.UPLOADS.run_within(
             STORE_S, partial(_store, here, sha256, pathlib.Path(file.name))
         )
+    # Sending the content proves that the user has this code, so their jobs may now name it.
     await threads.BUNDLES.run_with_timeout(here.ownership.record_content_sent, sha256)
     return BundleOut(bundle=sha256)
 

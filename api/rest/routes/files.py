@@ -112,6 +112,7 @@ async def checksum(here: ServerContext, ref: JobRefParam, path: FilePath) -> sch
     """Reads the whole file if the list has no `xxh3` for it, which may take minutes."""
     source, file = await STORAGE.run_with_timeout(_find_checked_file, here, ref, path)
     digest = xxhash.xxh3_64()
+    # Only some files have a stored checksum. Compute it for the others.
     if file.xxh3 is None:
         async for chunk in threads.DOWNLOADS.iterate(source.read(file, 0, file.bytes)):
             digest.update(chunk)
@@ -157,6 +158,7 @@ async def download_file(
     source = await STORAGE.run_with_timeout(lambda: here.files_of(here.service.job(ref)))
     entries = await STORAGE.run_with_timeout(source.find, path)
     file = entries[0]
+    # ``find`` returns the file at this path, or else the files below it.
     is_folder = file.path != path
     if is_folder:
         archive = await STORAGE.run_with_timeout(
@@ -192,6 +194,7 @@ def _build_file_response(
     if byte_range:
         headers["Content-Range"] = f"bytes {start}-{end - 1}/{file.bytes}"
     return GuardedStreamResponse(
+        # The checksum covers the whole file, so a range cannot be verified.
         threads.DOWNLOADS.iterate(source.read(file, start, end, verify=not byte_range)),
         206 if byte_range else 200,
         headers,

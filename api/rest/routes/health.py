@@ -87,6 +87,7 @@ def readyz(
     pass_age_s = None
     cluster_problem = status.cluster_problem()
     if cluster_problem is not None and not has_own_token:  # Ray's errors name addresses and paths
+        # Anyone may call this route, so only the server's own token gets the details.
         cluster_problem = NOT_CONNECTED
     try:
         pass_age_s = status.pass_age_s()

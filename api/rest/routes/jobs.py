@@ -167,11 +167,14 @@ SubmissionBody = Annotated[JobSubmission, Depends(read_submission, scope="functi
 
 
 async def _store_code_and_get_spec(here: ServerContext, submitted: SubmissionBody) -> JobSpec:
-    """Store the code that came with a submission, keep the bundles that it names, and return
-    its spec.
+    """Store the code that came with a submission, and return its spec.
+
+    Stored code is called a bundle, and unused bundles are removed after a while. So this also
+    renews each bundle that the spec names, including those of the other jobs that a study compares.
     """
     spec = submitted.spec
     if submitted.code is not None:
+        # Check the job first, so that a refused one stores no code.
         await ADMISSION.run(here.validator.check_before_storing, spec, submitted.code.files)
         await store_code(here, submitted.code)
     await _keep_bundle(here, spec.bundle)
@@ -278,12 +281,15 @@ def _submission_response(
 def fingerprint_spec(spec: JobSpec) -> str:
     """Return a hash that is the same for equivalent specs, even if a later version adds fields.
 
-    It covers only the names of secrets, because a short value could be guessed from its hash.
+    The hash shows whether a repeated Idempotency-Key comes with the same spec. It covers only the
+    names of secrets, because a short value could be guessed from its hash.
     """
     public_spec, _ = split_secret_values(spec)
     fields = public_spec.model_dump(mode="json", exclude_defaults=True)
-    fields["framework"] = spec.framework  # it had no default in release 0.2
-    # With GPUs, KeepStep chooses the resources that are left out. So an explicit default differs.
+    # This field had no default in release 0.2, so the hashes stored back then always include it.
+    fields["framework"] = spec.framework
+    # With GPUs, KeepStep chooses the resources in ``FOLLOW_GPUS`` that a spec leaves out. So
+    # setting one to its default value makes another job than leaving it out.
     if spec.resources.gpus_per_node:
         fields["resources"] |= spec.resources.model_dump(
             include=set(FOLLOW_GPUS), exclude_unset=True
@@ -303,6 +309,7 @@ def plan(here: ServerContext, submitted: SubmissionBody) -> schemas.Plan:
     Returns where the job would run now, or why it would wait. Stores nothing.
     """
     spec = here.validator.with_defaults(submitted.spec)
+    # The values that KeepStep has just filled in for fields that the spec leaves out.
     chosen = chosen_values(spec, list_unset_fields(submitted.spec))
     warnings = here.validator.check_script(spec, submitted.code.files if submitted.code else None)
     _, secret_values = split_secret_values(spec)

@@ -178,7 +178,9 @@ def _node_metrics(
         "keepstep_node_conditions", "Conditions that hold now.", labels=["node", "type", "severity"]
     )
     records = [view.record for view in views]
-    if head and head.seen.is_server:  # such a head is not among ``views``
+    # The conditions of the cluster's head count too. If it only runs the server, ``views`` lacks
+    # it.
+    if head and head.seen.is_server:
         records.append(head)
     condition_counts = Counter(
         (record.name, c.type, c.severity) for record in records for c in record.conditions

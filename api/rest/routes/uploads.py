@@ -1,4 +1,10 @@
-"""Uploads: folders of data that arrive in parts, for the ``inputs`` of jobs."""
+"""Uploads: folders of data that arrive in parts, for the ``inputs`` of jobs.
+
+The client announces an upload with its manifest, which lists its files and the checksums of its
+parts. Then it sends the missing parts. Users share equal parts, but knowing a checksum must not
+give access to another user's data. So a user who may not yet use an upload is an unproven sender:
+only the parts that they have sent themselves count for them.
+"""
 
 from __future__ import annotations
 
@@ -83,10 +89,13 @@ async def announce_upload(
     upload, missing = await _STORAGE.run_within(
         STORE_S, partial(_announce, here, upload_id, manifest, sender)
     )
+    # Having sent the manifest lets the user send parts. Having sent all parts lets their jobs use
+    # the upload.
     if missing:
         await _STORAGE.run_with_timeout(here.ownership.record_manifest_sent, upload_id)
     else:
         await _STORAGE.run_with_timeout(here.ownership.record_content_sent, upload_id)
+    # An upload that was deleted is closed to new jobs, until it has been sent again.
     if upload.complete:
         await _STORAGE.run_with_timeout(here.references.reopen_upload, upload_id)
     return {"upload": _serialize_upload(upload), "missing": missing}
@@ -137,6 +146,7 @@ async def delete_upload(here: ServerContext, upload_id: UploadId) -> None:
     await _STORAGE.run_with_timeout(_require_may_send, here, upload_id)
     upload = await _STORAGE.run_with_timeout(here.uploads.get, upload_id)
     await _STORAGE.run_with_timeout(here.ownership.require_sole_owner, upload_id, upload.complete)
+    # Close the upload to new jobs before its files go. This refuses if a job still needs it.
     await _STORAGE.run(here.references.begin_upload_deletion, upload_id)
     await _STORAGE.run_within(STORE_S, partial(here.uploads.remove, upload_id))
     await _STORAGE.run_with_timeout(here.ownership.forget, upload_id)

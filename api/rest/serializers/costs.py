@@ -45,6 +45,7 @@ def serialize_ledger(ledger: JobLedger, currency: str | None) -> schemas.Ledger:
     waste = ledger.largest_waste
     return {
         **serialize_totals(ledger.totals, currency),
+        # This replaces the entry from ``serialize_totals``, which knows only the sums.
         "largest_waste": None if waste is None else _serialize_verdict(waste),
         "queued_seconds": round(ledger.waits.queued_s, DIGITS),
         "suspended_seconds": round(ledger.waits.suspended_s, DIGITS),

@@ -87,8 +87,10 @@ def login(
             "token: is missing or has invalid characters; "
             "paste the whole token that your admin gave you"
         )
+    # Without --certificate, keep trusting the one that the state folder has for this address.
     known_server = discovery.find_server(state_dir, address, secret)
     trusted_certificate = str(certificate.absolute()) if certificate else known_server.certificate
+    # Try the address and the token before we store them.
     with closing(HttpTransport(address, secret, trusted_certificate)) as transport:
         me: User = transport.get("/me")
     discovery.store_login(discovery.state_folder(state_dir), address, secret, trusted_certificate)
@@ -136,6 +138,7 @@ def add_user(
     project `default`.
     """
     client = connect(state_dir, reason)
+    # The server creates unknown projects silently, so find out beforehand which ones are new.
     existing_projects = {project["name"] for project in client.projects()}
     new_projects = set(projects or ()) - existing_projects - {"*"}
     added = client.add_user(name, role, projects or (), days)

@@ -79,6 +79,7 @@ def checkpoints(
     if words[0] == "export" and len(words) > 1:
         _export(words[1:], output, part, format, stage, rank, as_json, state_dir)
         return
+    # These options are only for an export, so here they must have their defaults.
     if (part, format, stage, rank) != ("model", "safetensors", None, None):
         raise BadInput(
             "--part, --format, --stage and --rank work only with `keepstep checkpoints export JOB`"
@@ -209,9 +210,11 @@ def _export(
     source = words[0]
     target = Path(output)
     options = ExportOptions(part, format, stage, rank)
+    # A slash at the end asks for a folder, but ``Path`` drops it. So create the folder now.
     if output.endswith("/"):
         target.mkdir(parents=True, exist_ok=True)
-    # A job's id never means a local folder, because a job could plant one by that name, as in /tmp.
+    # The source is a local checkpoint or a job. A text in the form of a job's id always means the
+    # job, because a job could plant a folder with its own id in a shared place such as /tmp.
     is_job = len(words) > 1 or re.fullmatch(JOB, source)
     if not is_job and (source.endswith(".tar") or os.path.isfile(os.path.join(source, MANIFEST))):
         result = export_file(Path(source), target, options)
@@ -224,6 +227,7 @@ def _export(
         return
     for warning in result["warnings"]:
         show.print_remark(f"warning: {warning}")
+    # A job may run several trainings in a row, which are its stages.
     stage_note = f", stage {result['stage']} of {result['stages']}" if result["stages"] > 1 else ""
     show.print_remark(
         f"{result['path']}: {options.part} of step {result['step']}{stage_note}, "

@@ -1,4 +1,9 @@
-"""Commands that answer what jobs cost, what was wasted, and what to change."""
+"""Commands that answer what jobs cost, what was wasted, and what to change.
+
+A job's ledger sorts the time in which it held nodes into buckets, such as training or waiting for
+data. Goodput is the share that went into new steps. Amounts have one ``unit``: a currency if there
+are prices, else GPU hours or CPU hours. Percentages have a ``basis``, which is one of these too.
+"""
 
 from __future__ import annotations
 
@@ -156,6 +161,7 @@ def _idle_facts(report: UsageReport) -> Iterator[tuple[str, str]]:
     idle = report.get("idle")
     if not idle:  # older servers do not send it
         return
+    # Jobs have used GPUs, so the cluster had some, but the server has not recorded them.
     if not idle["recorded_seconds"] and report["total"]["gpu_hours"]:
         yield "idle GPUs", "unknown, because the server has no record of the nodes for this time"
     elif idle["capacity_gpu_hours"]:
@@ -194,6 +200,7 @@ def _print_groups(groups: Sequence[UsageGroup], group_by: str, unit: str) -> Non
     show.print_listing(
         [*key_columns, *_cost_columns(unit), "LARGEST WASTE"],
         rows,
+        # A narrow terminal may leave these out, the last one first.
         ("GOODPUT", "LOST TO FAILURES", "LARGEST WASTE", "JOB ID"),
     )
 
@@ -269,6 +276,7 @@ def _summary_facts(totals: Totals) -> Iterator[tuple[str, str]]:
 
 def _job_facts(job_ledger: Ledger) -> Iterator[tuple[str, str]]:
     """Yield (label, text) for what only a single job has: its bottleneck, steps and waits."""
+    # The verdict says what limits the speed of the steps, and what to change.
     verdict = job_ledger["verdict"]
     waste = job_ledger["largest_waste"]
     is_advice_repeated = waste is not None and waste["next_step"] == verdict["next_step"]

@@ -60,6 +60,7 @@ def format_settings(values: dict[str, Any]) -> str:
 
 
 def _describe_progress(job: Job, ranks: Sequence[Rank]) -> FactRows:
+    """Yield (label, value) for the job's step, its speed and its newest metrics."""
     step = job["step"]
     goal = job["spec"]["success"]["steps"]
     if step is not None:
@@ -89,6 +90,7 @@ def _find_last_step_time(job: Job, ranks: Sequence[Rank]) -> str | None:
 
 
 def _describe_times(job: Job) -> FactRows:
+    """Yield (label, text) for the job's past times, and for its estimated start and end."""
     past_times = {
         "last seen": job["unreachable_since"],
         "submitted": job["created_at"],
@@ -99,7 +101,8 @@ def _describe_times(job: Job) -> FactRows:
     for label, at in past_times.items():
         if at:
             yield label, f"{show.format_time(at)} ({show.format_age(at)} ago)"
-    cost_stop = job.get("cost_stop")  # an older server has no such field
+    # This is set if a cost limit will stop the job before its goal. An older server lacks it.
+    cost_stop = job.get("cost_stop")
     end_label = "will stop" if cost_stop else "will end"
     future_times = {"will start": job["estimated_start_at"], end_label: job["estimated_end_at"]}
     for label, at in future_times.items():
@@ -133,7 +136,8 @@ def _describe_recovery(job: Job) -> FactRows:
         yield "saving", f"step {saving['step']:,}, {percent} % written"
     # An older server sends neither of these.
     losses = {"if a rank fails": job.get("rank_loss"), "if a node fails": job.get("node_loss")}
-    if job.get("protection") != "none":  # without protection, the first line states the loss
+    # For a job without protection, the line "protection" already says what a failure costs.
+    if job.get("protection") != "none":
         for label, loss in losses.items():
             if loss:
                 shares_machine = loss.get("shares_machine", False)
@@ -143,6 +147,8 @@ def _describe_recovery(job: Job) -> FactRows:
                 yield label, text
     yield "snapshot copy", job.get("copy_message")
     yield "restarts", job["restarts"]
+    # Each class of failure has its own budget of restarts. Show only those that the job has drawn
+    # on.
     restarts_left = {
         kind: max(0, budget["limit"] - budget["used"])
         for kind, budget in job["budgets"].items()
@@ -167,6 +173,7 @@ def _describe_related_jobs(job: Job) -> FactRows:
 def _describe_priority(job: Job) -> str:
     if job["preemptible"]:
         return f"{job['priority']}, can be preempted"
+    # With "auto", a job becomes preemptible once it has shown that it can resume.
     may_become_preemptible = job["spec"].get("preemptible") == "auto" and job["ended_at"] is None
     if may_become_preemptible:
         return f"{job['priority']}, cannot be preempted yet"

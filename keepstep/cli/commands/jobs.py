@@ -211,6 +211,7 @@ def retry(
         job, step=start_step, changes=changes, command=command or None, working_dir=new_code
     )
     _show_choices(new_job, as_json)
+    # A bundle is code that the server has stored. A user who names one has chosen the code.
     if "bundle" not in changes:
         from keepstep.cli.local_code import describe_old_code, describe_old_settings
 
@@ -231,7 +232,8 @@ def show_plan_warnings(job_plan: Plan, loaded: LoadedJobSpec) -> None:
 def _show_choices(answer: Job | Plan, as_json: bool, guessed: dict[str, str] | None = None) -> None:
     """Print the values that KeepStep chose for fields that the spec left out, and its caveat.
 
-    ``guessed``: those that this client chose. An older server sends neither values nor a caveat.
+    A caveat is a limit that the user's script must respect. ``guessed``: the values that this
+    client chose. An older server sends neither values nor a caveat.
     """
     chosen = (guessed or {}) | answer.get("chosen", {})
     if chosen and not as_json:
@@ -254,6 +256,8 @@ def _print_spec_advice(loaded: LoadedJobSpec) -> None:
         if isinstance(written_command, str)
         else written_command
     )
+    # ``split_command`` turns a line with shell syntax into the words of ``SHELL`` and then that
+    # line.
     runs_in_shell = tuple(command[:-1]) == command_line.SHELL
     if runs_in_shell and not spec.get("sweep"):  # a sweep's variables need no shell
         show.print_remark(
@@ -266,6 +270,7 @@ def _print_spec_advice(loaded: LoadedJobSpec) -> None:
             f"env: move {', '.join(secret_names)} to `secrets`, which are encrypted in the "
             "database and masked in logs"
         )
+    # The command uses a launch tool, such as torchrun.
     if find_tool(command) and base_framework(spec.get("framework", "plain")) != "pytorch":
         show.print_remark(
             "command: starts its own ranks. "
@@ -304,7 +309,11 @@ def _report_upload(survey: FolderSurvey | None, as_json: bool) -> dict[str, Any]
 def _print_and_follow(
     client: Client, job: Job, upload: dict[str, Any], detach: bool, wait_for: bool, as_json: bool
 ) -> None:
-    """Print a new job's id. Then wait for the job or follow it, unless ``detach``."""
+    """Print a new job's id. Then wait for the job or follow it, unless ``detach``.
+
+    Waiting and following both exit with the code for the job's final state. ``upload``: more fields
+    for the JSON output.
+    """
     if as_json:
         show.print_json(job | upload)
     else:
@@ -413,7 +422,8 @@ def _print_job_table(jobs: Sequence[Job]) -> None:
         for j in jobs
     ]
     names_repeat = len({job["name"] for job in jobs}) < len(jobs)
-    # A narrow terminal keeps these columns, in this order. The id matters if names are ambiguous.
+    # A narrow terminal keeps as many of these as fit, in this order. The id comes first only if
+    # names are ambiguous.
     preferred_columns = (
         ["ID", "SPEED", "STEP", "ETA"] if names_repeat else ["SPEED", "STEP", "ETA", "ID"]
     )
@@ -424,6 +434,7 @@ def _print_job_table(jobs: Sequence[Job]) -> None:
             columns.append(column)
             rows = [[*row, name] for row, name in zip(rows, names, strict=True)]
             preferred_columns.append(column)
+    # The last argument lists the optional columns, the most important first.
     show.print_listing(columns, rows, (*preferred_columns, "RESTARTS", "AGE", "REASON"))
 
 

@@ -78,12 +78,14 @@ def exec_command(
     # Windows has no termios.
     is_interactive = find_spec("termios") and os.isatty(0) and sys.stdout.isatty()
     terminal = _window_size() if is_interactive and not as_json else None
+    # Pass our TERM on only if the server accepts its form.
     if terminal and re.fullmatch(r"[A-Za-z0-9.+_-]{1,100}", os.environ.get("TERM", "")):
         terminal["term"] = os.environ["TERM"]
     with (
         connect(state_dir).exec(job, command or (), rank, terminal) as running,
         _attach_terminal(running, terminal is not None),
     ):
+        # Reading our input blocks, so it gets a thread, while this one prints the output.
         threading.Thread(target=_send_input, args=(running,), daemon=True).start()
         for piece in running.output():
             if as_json:
@@ -112,7 +114,11 @@ def _send_input(running: ExecHandle) -> None:
 
 @contextmanager
 def _attach_terminal(running: ExecHandle, has_terminal: bool) -> Iterator[None]:
-    """Pass keys, signals and the size of the window to the command."""
+    """Pass Ctrl-C to the command during the block, and leave it on SIGTERM or a second Ctrl-C.
+
+    Leaving kills the command. With ``has_terminal``, our terminal becomes raw, so that every key
+    goes to the command, and changes of the window's size follow too.
+    """
 
     def interrupt(*_: object) -> None:
         signal.signal(signal.SIGINT, leave)  # a second Ctrl-C ends the command

@@ -54,6 +54,7 @@ def metrics(
     if names:
         _require_metrics(client, job_id, names)
     if as_csv or tensorboard:
+        # An export has every stored value, unless --points asks to merge steps.
         values = (
             client.metric_values(job_id, names, from_step)
             if points is None
@@ -89,6 +90,8 @@ def _print_table(client: Client, job_id: str, curves: Sequence[Metric]) -> None:
     last_values = _fetch_last_values(client, job_id, curves)
     rows = []
     for metric in curves:
+        # A point sums up one or more steps as (step, time, mean, lowest, highest). None stands for
+        # NaN or infinity.
         steps, _, means, lows, highs = zip(*metric["points"], strict=True)
         finite = [value for value in lows + highs if value is not None]
         figures = (

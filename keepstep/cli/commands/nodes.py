@@ -1,4 +1,9 @@
-"""The commands of the group `keepstep node`, such as `list`, `drain` and `check`."""
+"""The commands of the group `keepstep node`, such as `list`, `drain` and `check`.
+
+A node is a machine, and the server lists it once for each of its Ray workers. A condition is a
+finding about its health. Its "wish" is what people or KeepStep want it to be: schedulable, cordoned
+or draining.
+"""
 
 from __future__ import annotations
 
@@ -159,6 +164,7 @@ def _list_node_facts(node_info: Node) -> list[tuple[str, Any]]:
     if labels:
         facts.append(("labels", labels))
     facts.append(("jobs", node_info["jobs"]))
+    # Warm launchers are idle interpreters that have imported a framework, so that jobs start fast.
     facts.append(("warm", _format_warm_launchers(node_info)))
     cordons = node_info["cordons"]
     facts += [("cordon", f"by {c['owner']} since {show.format_time(c['at'])}") for c in cordons]
@@ -256,6 +262,7 @@ def check(
     passes.
     """
     client = connect(state_dir)
+    # Remember the old result, so that we don't mistake it for that of the new check.
     previous_check = client.node(name)["last_check"]
     node_info = client.check_node(name, reason)
     if not detach:
@@ -358,7 +365,11 @@ def _explain_status(node_info: Node) -> None:
 
 
 def _format_free_capacity(node_info: Node) -> list[str | None]:
-    """Return the cores, GPUs and GiB that a new job could get, each out of the node's total."""
+    """Return the cores, GPUs and GiB that a new job could get, each out of the node's total.
+
+    Ray's free amounts ignore the node's health. So faulty GPUs are taken off, and a node that takes
+    no jobs shows nothing as free.
+    """
     if not node_info["cpus"]:  # it is not a worker
         return [None] * 3
     faulty_gpus = {
@@ -366,7 +377,7 @@ def _format_free_capacity(node_info: Node) -> list[str | None]:
         for condition in node_info["conditions"]
         if condition["subject"].startswith("GPU ") and condition["action"] in ("cordon", "drain")
     }
-    # The monitor also sees GPUs that the node does not offer.
+    # The health monitor also reports GPUs that the node does not offer to jobs, so cap the count.
     faulty_count = min(len(faulty_gpus), node_info["gpus"])
     free_gpus = min(node_info["free_gpus"], node_info["gpus"] - faulty_count)
     free_and_total = [

@@ -66,7 +66,8 @@ def print_report(client: Client, findings: Report, html: Path | None, as_json: b
 
 def _print_tables(findings: Report) -> None:
     for table in findings["tables"]:
-        if table["columns"][-1] == "next step":  # sentences are too long for columns
+        # A checklist has sentences of advice, which are too long for columns.
+        if table["columns"][-1] == "next step":
             show.print_facts(
                 (name, f"{verdict}: {figure} {advice}")
                 for name, verdict, figure, advice in table["rows"]
@@ -102,13 +103,15 @@ def _print_bars(bars: list[Bar]) -> None:
 def follow_progress(client: Client, job: Job, until: Callable[[], bool] = lambda: False) -> Job:
     """Print the progress of a sweep or a study until it ends, or ``until`` returns True.
 
-    Return its newest state. If the server is down, keep waiting.
+    Return its newest state. A changed message is printed at most every ``QUIET_S``. If the server
+    is down, keep waiting.
     """
     printed_message = ""
     quiet_until = 0.0
     while job["state"] not in FINAL and not until():
         if job["message"] != printed_message and time.monotonic() >= quiet_until:
-            pause_s = 0.0 if job["state"] == "PENDING" else QUIET_S  # show its start at once
+            # Don't pause while the job is queued, so that its start shows at once.
+            pause_s = 0.0 if job["state"] == "PENDING" else QUIET_S
             quiet_until = time.monotonic() + pause_s
             printed_message = job["message"]
             show.print_remark(f"{job['id']} {job['state']}: {printed_message}")

@@ -70,6 +70,7 @@ def run(
     from keepstep.command import command_line
 
     try:
+        # A single argument is a whole command line, such as "python train.py | tee log".
         command = command_line.split_command(command[0]) if len(command) == 1 else command
     except ValueError as error:
         raise BadInput(f"command: {error}") from None
@@ -87,9 +88,11 @@ def run(
     if packages:
         spec["runtime"] = {"packages": packages, "inherit": True}
     changes = spec_overrides.parse_changes(settings or ())
+    # By default, the current folder is uploaded. That must not be the home folder, with its keys.
     if "working_dir" not in changes:
         default_folder.refuse_home_folder(Path(), "add `--set working_dir={}`")
     spec = job_file.apply_changes(spec, changes)
+    # Drop what neither an option nor --set has given, so that it gets its default.
     for field in ("name", "framework"):
         if spec[field] is None:
             del spec[field]

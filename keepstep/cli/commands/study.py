@@ -297,6 +297,7 @@ def _run_study(files: Sequence[Path], output: _OutputOptions, kind: str, **optio
     if plan.get("chosen") and not output.as_json:
         show.print_remark(f"chose {format_settings(plan['chosen'])}; change that in {files[0]}")
     show_plan_warnings(plan, study_spec)
+    # For a study, the plan's "caveat" says what it may cost.
     if output.dry_run:
         if output.as_json:
             show.print_json(plan)
@@ -304,7 +305,8 @@ def _run_study(files: Sequence[Path], output: _OutputOptions, kind: str, **optio
             show.print_line(f"{plan['caveat']}.")
         return
     show.print_remark(f"{plan['caveat']}.")
-    # A signal cancels the study, but that must wait until we know its id.
+    # Ctrl-C or SIGTERM cancels the study, which needs its id. So only record the signal, and act on
+    # it after the submit has returned.
     with _record_stop_signals() as received_signals:
         job = client.submit(study_spec)
         if not output.detach:

@@ -62,6 +62,7 @@ def upload(
 
 
 def _upload_with_progress(client: Client, path: Path) -> Upload:
+    """Upload ``path``, with a progress bar that starts over for each phase, such as "sending"."""
     from rich import progress  # slow to import
     from rich.console import Console
 

@@ -1,4 +1,10 @@
-"""The commands that show what a job has done: `logs`, `events`, `incidents` and more."""
+"""The commands that show what a job has done: `logs`, `events`, `incidents` and more.
+
+An attempt is one placement of a job on nodes, and a generation is one start of all its ranks. An
+incident is one failure and its recovery. Its verification says whether the resume was exact, and
+its warnings say that the resume may be wrong. ``mark_source`` labels text that the job may have
+written itself.
+"""
 
 from __future__ import annotations
 
@@ -203,6 +209,7 @@ def incidents(
         show.print_remark(
             "No incidents. `keepstep events JOB` also shows planned restarts, such as for a reboot."
         )
+    # The terminal was too narrow for the messages, so print at least the newest.
     elif "MESSAGE" not in shown_columns:
         print()
         show.print_line(f"Newest: {mark_source(items[-1]['message'])}")
@@ -344,7 +351,8 @@ def _format_lost_steps(items: Sequence[Incident]) -> str | None:
 def _format_lost_time(items: Sequence[Incident]) -> str | None:
     """Sum up the incidents' recovery times; None if none has one.
 
-    The incidents of one outage end at the same time, and only the longest of them counts.
+    If the job fails again before it has recovered, those incidents overlap and end at the same
+    time. Only the longest of them counts.
     """
     recoveries = sorted(
         (i["recovery_seconds"], i["recovered_at"])
@@ -353,7 +361,8 @@ def _format_lost_time(items: Sequence[Incident]) -> str | None:
     )
     if not recoveries:
         return None
-    longest_by_end = {ended_at: seconds for seconds, ended_at in recoveries}  # the last one wins
+    # They are sorted by length, so the longest overwrites the others with the same end.
+    longest_by_end = {ended_at: seconds for seconds, ended_at in recoveries}
     total = format_duration(sum(longest_by_end.values()))
     return f"{_lower_bound_prefix(items, len(recoveries))}{total}"
 

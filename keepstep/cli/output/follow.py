@@ -42,6 +42,7 @@ def follow_logs(
     state = ""
     with _detach_on_interrupt("logs", job):
         for event in client.follow_logs(job, rank, generation, tail, _remark_outage):
+            # The last event lacks the job's warnings and advice, so fetch the job for those.
             ended_job = _fetch_ended_job(client, job) if event.kind == "end" else None
             _print_log_event(event, screen, as_json, ended_job)
             state = event.data.get("state", state)
@@ -62,8 +63,8 @@ def sort_events(events: Iterable[Event]) -> list[Event]:
 def follow_events(client: Client, job: Job, as_json: bool = False) -> None:
     """Print new events until the job ends. Ctrl-C works as in ``follow_logs``."""
     with _detach_on_interrupt("events", job):
-        # The stream has the events in their order of arrival. People get the past ones sorted by
-        # time.
+        # The stream has all events, in their order of arrival. For people, first print the past
+        # ones sorted by time, and then skip them in the stream.
         past_events = [] if as_json else sort_events(client.events(job["id"]))
         for past_event in past_events:
             _print_event(StreamEvent("event", dict(past_event), ""), as_json)
@@ -130,6 +131,7 @@ class _LogScreen:
         if self._generation not in (None, generation):
             show.print_remark(f"--- ranks restarted: generation {generation}")
         self._generation = generation
+        # The cursor is at the start of a progress bar, which may be longer than this line.
         if self._bar_shown:
             raw_stream(sys.stdout).write(ERASE)
         time_label = None

@@ -92,6 +92,8 @@ class TableLayout:
             for cells in zip(columns, *rows, strict=True)
         ]
         self._line_groups = [[*range(len(columns))]]  # columns that share a line
+        # First shorten the columns in ``cut`` until the table fits. If that is not enough, rows
+        # take several lines.
         if width is not None:
             for index in self._cut_columns:
                 table_width = sum(self._widths) + GAP * (len(columns) - 1)
@@ -110,6 +112,8 @@ class TableLayout:
         for index, column_width in enumerate(self._widths):
             free_width = width - used_width
             is_last = index == len(self._widths) - 1
+            # The last column may stay on this line and wrap there, if enough space is left for its
+            # text.
             can_wrap_here = is_last and free_width >= max(MIN_PROSE, longest_word)
             is_line_empty = not self._line_groups[-1]
             if column_width > free_width and not is_line_empty and not can_wrap_here:

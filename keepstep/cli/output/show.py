@@ -58,8 +58,8 @@ COLORS |= {
 def print_json(value: Any, file: TextIO | None = None) -> None:
     """Print a value as one line of JSON, by default to stdout."""
     text = json.dumps(value, ensure_ascii=False)
-    # json.dumps must escape unprintable characters itself: the escapes of `guard_streams` are not
-    # valid JSON.
+    # Our stdout escapes unprintable characters, in a form that is not valid JSON. So if there are
+    # any, let json.dumps escape them first.
     print(text if text.isprintable() else json.dumps(value), file=file)
 
 
@@ -262,6 +262,8 @@ def format_event(event: Mapping[str, Any]) -> str:
 
 def format_warnings(warnings: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return one text per warning. Of those that recur, return only the newest, with its time."""
+    # A recurring warning is stored under its reason, so a newer one replaces it. Others are stored
+    # under their text, which only drops exact repeats.
     texts = {}
     for warning in warnings:
         reason = warning["reason"]

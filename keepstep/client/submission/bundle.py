@@ -1,4 +1,6 @@
-"""Packs a working directory into a bundle, on the client.
+"""Packs a working directory into a bundle: a zip of a job's code, named by its SHA-256.
+
+A survey is the list of the files and empty folders to pack.
 
 Invariants: the same files give the same zip, byte for byte; nothing is sent before all was packed
 and found within the limits.
@@ -87,7 +89,7 @@ def check_bundle_limits(survey: FolderSurvey) -> FolderSurvey:
 
 
 def _describe_largest(files: tuple[IncludedFile, ...]) -> str:
-    """Return advice that names the five largest paths: files, or whole top-level folders."""
+    """Return advice that names the five largest paths. Files and top-level folders both count."""
     sizes: dict[str, int] = {}
     for file in files:
         top_level_name, slash, _ = file.name.partition("/")
@@ -104,6 +106,7 @@ def _describe_largest(files: tuple[IncludedFile, ...]) -> str:
 
 def _add_file(archive: zipfile.ZipFile, file: IncludedFile) -> None:
     """Add one file to the zip. Raises BadInput if its size has changed since the survey."""
+    # A fixed time and only two modes make the same files give the same zip.
     info = zipfile.ZipInfo(file.name, EPOCH)
     info.compress_type = zipfile.ZIP_DEFLATED
     info.file_size = file.size  # from 2 GiB on, zipfile must know that it needs ZIP64

@@ -75,11 +75,14 @@ def _names_local_code(command: Any, folder: Path) -> bool:
         )
     except (TypeError, ValueError):  # the server explains a bad command
         return False
+    # A relative script counts even if it does not exist. Then the error about a typo can name the
+    # most similar file of the folder.
     if words and _runs_relative_script(words):
-        return True  # even if it is misspelled, so that the error can name the nearest file
+        return True
     ends_with_inline_code = len(words) >= 2 and words[-2] == "-c"
     if ends_with_inline_code:
-        # Look at its words too. A shell may change its folder, so only files that exist count.
+        # As in `bash -c "..."`, the last word is code, so look at its words too. That code may
+        # change its folder, so its paths count only if they exist here.
         words += [word.strip("\"';()") for word in words[-1].split()]
     modules = [module.partition(".")[0] for option, module in pairwise(words) if option == "-m"]
     if any(
@@ -93,6 +96,7 @@ def _names_local_code(command: Any, folder: Path) -> bool:
 
 def _runs_relative_script(words: list[str]) -> bool:
     """Return whether a command starts a script by a path inside its working directory."""
+    # ``rank_command`` looks through a launch tool such as torchrun, to what each rank runs.
     program = command_line.find_python_program(rank_command("pytorch", words))
     if program is not None and program.kind == "script":
         return _stays_inside(program.argv[0])

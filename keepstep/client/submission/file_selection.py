@@ -159,6 +159,8 @@ def survey_folder(root: Path) -> FolderSurvey:
     folders: set[str] = set()
     left_out: list[ExcludedPath] = []
     deadline = time.monotonic() + MEASURING_LIMIT_S
+    # ``rule`` describes the ignore rule that leaves the path out, and is None for a path to upload.
+    # The name of a folder ends with a slash.
     for name, entry, rule in _walk(root):
         if rule is not None:
             size, ran_out_of_time = _measure_size(entry, deadline)
@@ -171,7 +173,8 @@ def survey_folder(root: Path) -> FolderSurvey:
             and not name.startswith(KEEPSTEP_FOLDER)
             and _can_be_packed(name)
         ):
-            # An ignored folder is created too, but empty, so that scripts can write into it.
+            # Create each folder on the nodes, unless it is .git or __pycache__, or would hide the
+            # package keepstep. An ignored one stays without files, but scripts can write into it.
             folders.add(name)
             if rule is not None:
                 folders.update(_list_ignored_subfolders(entry.path, name))
@@ -316,6 +319,7 @@ def _measure_size(entry: os.DirEntry[str], deadline: float) -> tuple[int, bool]:
         if item is not entry and time.monotonic() > deadline:
             return total, True
         try:
+            # Follow the ignored path itself if it is a link, but no links below it.
             if item.is_dir(follow_symlinks=item is entry):
                 with os.scandir(item.path) as inner:
                     pending += inner

@@ -34,6 +34,7 @@ def guess_fields(spec: Mapping[str, Any], folder: Path | None) -> dict[str, str]
             if isinstance(spec["command"], str)
             else [*map(str, spec["command"])]
         )
+        # A launch tool, such as torchrun, implies PyTorch.
         if find_tool(command):
             return {"framework": "pytorch"}
         framework = guess_framework(command, folder) if folder else "plain"
@@ -52,7 +53,8 @@ def guess_framework(command: Sequence[str], folder: Path) -> str:
     """
     frameworks = _find_frameworks(command, folder, with_optional=True)
     if len(frameworks) > 1:
-        # A library of models may have readers for the files of other frameworks.
+        # The code may import other frameworks only on demand, say to read their files. So keep
+        # those that it imports unconditionally.
         frameworks &= _find_frameworks(command, folder, with_optional=False)
     return frameworks.pop() if len(frameworks) == 1 else "plain"
 
@@ -60,10 +62,13 @@ def guess_framework(command: Sequence[str], folder: Path) -> str:
 def _find_frameworks(command: Sequence[str], folder: Path, with_optional: bool) -> set[str]:
     """Return the frameworks that the command's program imports.
 
-    ``with_optional`` also counts optional imports, as ``ImportScan`` defines them.
+    This reads the source of the program and of its own modules in ``folder``. ``with_optional``:
+    also count those modules' imports inside a function, a ``try`` or another block.
     """
     program = find_python_program(command)
     script = next((folder / word for word in command if word.endswith(".py")), None)
+    # Python runs a module (-m) or inline code (-c). Otherwise, read the first script that the
+    # command names.
     if program is not None and program.kind != "script":
         actions = ImportScan([str(folder)], with_optional).read_program(program)
     elif script is not None and script.is_file():

@@ -103,6 +103,8 @@ def read_job_file(
         spec = apply_changes(spec, changes)
         if "working_dir" in changes:  # it does not come from the file, so it is not relative to it
             base_folder = Path()
+    # A job file without `working_dir` uploads its own folder if the job needs something from there.
+    # That would upload the file too, so it must hold no secret.
     is_file = not isinstance(source, Mapping) and Path(source).is_file()
     if is_file and "working_dir" not in spec and needs_folder(spec, base_folder):
         refuse_written_secrets(spec_as_written)
@@ -119,6 +121,7 @@ def read_job_file(
     if problems:
         raise BadInput(*problems)
     upload = None if folder is None else survey_working_dir(folder, base_folder)
+    # If the spec names no framework, guess it from the script's imports.
     guessed = guess_fields(
         spec, None if folder is None else base_folder / Path(folder).expanduser()
     )
@@ -131,10 +134,13 @@ def apply_changes(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[s
     As in a retry, a mapping changes only the entries that it names. In sections such as ``env``,
     None removes an entry. Raises BadInput.
     """
+    # A sweep's new metric needs its goal too, or the old goal might rank it upside down.
     if lacks_goal(changes):
         raise BadInput(f"sweep.metric.goal: {GOAL_REQUIRED}")
     new_spec = dict(spec)
     for name, value in changes.items():
+        # A change sets a plain top-level field, or entries of a section. For a section, `env.LR:
+        # 1` is the same as `env: {LR: 1}`.
         section, *inner_keys = split_field_name(name)
         new_entries = {inner_keys[0]: value} if inner_keys else value
         old_entries = new_spec.get(section)
@@ -144,7 +150,8 @@ def apply_changes(spec: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[s
         if not isinstance(old_entries, dict | None):
             raise BadInput(f"{name}: cannot be set, because {section} is not a mapping")
         old_entries = old_entries or {}
-        if len(inner_keys) == 2:  # such as sweep.metric.goal
+        # A name such as sweep.metric.goal is one level deeper, and keeps its siblings there.
+        if len(inner_keys) == 2:
             field, inner_field = inner_keys
             siblings = old_entries.get(field)
             if not isinstance(siblings, dict | None):
@@ -185,6 +192,7 @@ def _fill_from_environment(spec: dict[str, Any], section: str) -> list[str]:
     null_names = [
         name for name, value in values.items() if value is None and _is_variable_name(name)
     ]
+    # In `env`, a $ would expand a variable, so escape it.
     quote = escape_dollars if section == "env" else str
     spec[section] = values | {
         name: quote(os.environ[name]) for name in null_names if name in os.environ
@@ -284,6 +292,8 @@ def _load_spec(text: str) -> tuple[Any, list[str]]:
         with suppress(ValueError, RecursionError):
             spec = load_json(text)
             return spec, _list_duplicates(json.loads(text, object_pairs_hook=KeyValuePairs))
+    # It is not JSON. Parse the YAML three times: as usual, with numbers as they are written, and
+    # as pairs, which keeps duplicate keys.
     spec = _keep_numbers_as_written(
         yaml.load(text, RestrictedYamlLoader), yaml.load(text, _NumbersAsTextLoader)
     )

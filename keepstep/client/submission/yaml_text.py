@@ -50,7 +50,11 @@ class RestrictedYamlLoader(yaml.SafeLoader):
         self._levels_and_values: dict[yaml.Node | None, tuple[int, int]] = {}
 
     def compose_node(self, parent: yaml.Node | None, index: int) -> yaml.Node | None:
-        """Compose a node as PyYAML does, but reject a text that is too large or too deep."""
+        """Compose a node as PyYAML does, but reject a text that is too large or too deep.
+
+        This limits both the nodes that are written, and the values and levels that they expand to.
+        With aliases, a short text can stand for a huge value.
+        """
         event = self.peek_event()  # type: ignore[no-untyped-call]
         self._written_node_count += 1
         if self._written_node_count > MAX_WRITTEN:
@@ -58,6 +62,8 @@ class RestrictedYamlLoader(yaml.SafeLoader):
                 f"more than {MAX_WRITTEN} names and values; put long lists into a file of the code"
             )
             raise RejectedYamlError(problem=problem, problem_mark=event.start_mark)
+        # A %TAG directive copies its prefix into each node that uses it, so long tags could fill
+        # the memory.
         if len(getattr(event, "tag", None) or "") > LONGEST_TAG:
             raise RejectedYamlError(
                 problem="unknown tag (!); put text that starts with ! into quotes",
@@ -66,6 +72,7 @@ class RestrictedYamlLoader(yaml.SafeLoader):
         self._level += 1
         node = super().compose_node(parent, index) if self._level <= MAX_LEVELS else None
         self._level -= 1
+        # An alias returns the node of its anchor, which is already measured.
         if node is not None and not isinstance(event, yaml.AliasEvent):
             child_extents = [self._levels_and_values[child] for child in _children(node)]
             self._levels_and_values[node] = (
@@ -98,6 +105,11 @@ class RestrictedYamlLoader(yaml.SafeLoader):
             ) from None
 
     def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
+        """Build a value as PyYAML does, but raise a YAML error for a bad number or boolean.
+
+        PyYAML itself raises other errors there, as for `!!int x`. Very long numbers are refused
+        too.
+        """
         try:
             is_number = node.tag.endswith((":int", ":float"))
             if is_number and len(node.value) > LONGEST_NUMBER:
@@ -129,6 +141,7 @@ def explain_yaml_error(error: Exception) -> str:
     """Say what is wrong and where, without quoting the line, which may hold a secret."""
     if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
         return "it is not UTF-8 text, or contains characters that YAML does not allow"
+    # PyYAML's other errors quote the alias or tag, which may be a secret that starts with * or !.
     has_usable_message = isinstance(
         error, yaml.scanner.ScannerError | yaml.parser.ParserError | RejectedYamlError
     )

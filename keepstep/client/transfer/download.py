@@ -44,6 +44,8 @@ def choose_files(
             f"Name a path from `keepstep files {job}`, such as work"
         )
     name = (what or "").rstrip("/")
+    # The job's files have its stored outputs below outputs/, and its working directory below work/.
+    # The first candidate that has files counts.
     if what is None:
         candidate_roots = ["outputs"]
     elif name in outputs:
@@ -117,12 +119,16 @@ class FileDownloader:
 
         Raises DownloadDamaged, OSError.
         """
+        # The list has no checksum for this file. The server must read it all to compute one, which
+        # may take minutes.
         if file["xxh3"] is None:
             file = self._retry_during_outage(
                 lambda: self.server().get_within(
                     f"{self.route}/checksum", NO_READ_TIMEOUT, path=file["path"]
                 )
             )
+        # Work through a descriptor of the folder, so that no link that a job has planted can
+        # redirect us.
         with enter_target_folder(self.trusted_folder, target.parent) as folder_fd:
             if _has_copy(folder_fd, _name_for_dir_fd(folder_fd, target), file):
                 self._add_progress(file["bytes"])
@@ -132,12 +138,16 @@ class FileDownloader:
 
     def _download(self, file: File, folder_fd: int | None, target: Path) -> None:
         """Download into a hidden file, or continue one, and rename it to ``target`` if intact."""
+        # The hidden name depends only on the target, so that a later download finds the file and
+        # continues it.
         name_hash = xxhash.xxh3_64_hexdigest(target.name.encode())
         part = _name_for_dir_fd(folder_fd, target.with_name(f".keepstep-{name_hash}.part"))
         with _open_file(folder_fd, part, "a+b") as opened:
             is_locked = _lock(opened, target)
             is_intact = self._complete_and_verify(file, opened)
-            if not is_locked:  # Windows cannot rename an open file
+            # Only Windows gives us no lock, and it cannot rename an open file. Elsewhere, keep the
+            # file open, so that the lock lasts until the rename.
+            if not is_locked:
                 opened.close()
             if is_intact:
                 os.replace(

@@ -44,6 +44,7 @@ def enter_target_folder(top: Path, folder: Path) -> Iterator[int | None]:
         folder.mkdir(parents=True, exist_ok=True)
         yield None
         return
+    # Go down one folder at a time, so that each step can refuse a planted link.
     current_fd = os.open(top, _FOLDER_FLAGS)
     try:
         path = top

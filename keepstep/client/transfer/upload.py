@@ -1,6 +1,8 @@
 """Sends a folder as an upload.
 
-The server says which parts it lacks, so the client keeps no state between calls.
+All files, end to end, are cut into parts of equal size, which are named after their checksums. A
+span is the piece of one file in a part. The manifest lists the files and the parts. The server
+answers it with the parts that it lacks, so the client keeps no state between calls.
 """
 
 from __future__ import annotations
@@ -57,9 +59,9 @@ def send_upload(
         zip(manifest.parts, split_into_parts(manifest.files, manifest.part_bytes), strict=True)
     )
     done_bytes = 0
-    # This stays None until the server has answered once. Before that, an outage is an error at
-    # once.
+    # This stays None until the server has answered once. We wait out an outage only after that.
     last_progress_at = None
+    # Send the manifest, and then the missing parts. Repeat that until none is missing.
     while True:
         try:
             connection = server()

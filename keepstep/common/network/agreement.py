@@ -112,6 +112,7 @@ class RankAgreement:
         """Return the number under ``key``, or None if it is missing or wrongly signed."""
         # Unlike `get`, `compare_set` never blocks.
         value = self._call_store(lambda store: store.compare_set(key, MISSING, MISSING)) or b""
+        # The value is "NUMBER SIGNATURE". Anyone may have written it, so limit the number's length.
         digits, _, _ = value.partition(b" ")
         if not (digits.isdigit() and len(digits) < 20):
             return None

@@ -93,6 +93,8 @@ class RemoteStore:
             connection.makefile("rb") as answer,
         ):
             return answer.read(MAX_BYTES).splitlines()
+        # The request has failed. After a timeout, stop asking for a while, so that a blocked port
+        # does not slow down every step.
         if time.monotonic() - started_at >= ANSWER_S:
             self._paused_until = started_at + PAUSE_S
         return []

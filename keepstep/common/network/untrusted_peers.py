@@ -58,6 +58,8 @@ def describe_untrusted_peer(shm: Path, local: TcpEndpoint, remote: TcpEndpoint) 
     is_local = peer_socket is not None or is_own_address(remote_address)
     if _is_trusted(shm, remote_address, is_local=is_local):
         return None
+    # The peer is not trusted. Name a local one by its user, which is None once it has closed its
+    # socket. Name any other by its address, but only while it is still connected.
     if peer_socket is not None:
         return "" if peer_socket.user is None else f"user {peer_socket.user} of this machine"
     our_socket = find_socket(local, remote)
@@ -77,6 +79,7 @@ def _is_trusted(shm: Path, address: IpAddress, is_local: bool) -> bool:
             hosts, _, networks = file.read().partition("\n")
     except OSError:
         return False
+    # Each address in this line has a space on both sides, so only a whole one matches.
     if f" {address} " in hosts:
         return True
     for network in networks.split():
@@ -131,10 +134,12 @@ def cut_untrusted_peers(port: str) -> Iterator[None]:
         (sock.getsockname(), _peer_address(sock), is_listening(sock)) for sock in iter_own_sockets()
     ]
     new_ports = {local[1] for local, _, listens in sockets if listens} - ports_before
+    # Check each connection that one of the new ports has accepted.
     for local, remote, _ in sockets:
         if not remote or local[1] not in new_ports:
             continue
         who = describe_untrusted_peer(Path(shm), to_endpoint(local), to_endpoint(remote))
+        # None means trusted. An empty text is an untrusted peer that we cannot name.
         if who is not None:
             _cut_connection(local, remote)
             rank = int(os.environ.get("KEEPSTEP_RANK", "0"))

@@ -60,6 +60,7 @@ class VariableExpansion:
         if name is None:  # the reference is $$
             return "$"
         value = self.values.get(name, self._base.get(name))
+        # The operator that fits the variable's state selects the word.
         if reference["operator"] == (":+" if value else ":-"):
             return self._expand(being_expanded, reference["word"])
         if value is None:
@@ -67,6 +68,7 @@ class VariableExpansion:
             if name != being_expanded and not reference["operator"]:
                 self.problems[being_expanded] = _UNSET.format(being_expanded)
             return ""
+        # Values that repeat each other could fill any memory. Past the limit, keep the reference.
         if len(value) > self._bytes_left:
             self.problems[being_expanded] = _TOO_LONG.format(being_expanded)
             return reference[0]

@@ -151,6 +151,9 @@ class EchoStreamMasker(StreamMasker):
     def feed(self, data: bytes) -> bytes:
         """Return the bytes to show now. A short start of a secret is shown before it is decided."""
         released = super().feed(data)
+        # Decide how much of the held-back bytes the user sees. If they are too few to give a secret
+        # away, show all. Otherwise show nothing new, and only keep track of those that an earlier
+        # call has shown and that are still held back.
         if len(self._held_back) < MIN_BYTES:
             shown_early = self._held_back
         elif self._shown_early.startswith(released):

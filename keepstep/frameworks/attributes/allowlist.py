@@ -1,8 +1,9 @@
 """Decides which classes, functions and fields saved state may name.
 
-A checkpoint may come from anyone. The list depends only on the script. It has harmless types and
-functions, what the attributes hold when training begins, and what the methods of their owners use.
-Saving applies it too, so the user learns of a refusal before a restart.
+A checkpoint may come from anyone, and must not make a restore run code of its choice. So the list
+depends only on the script. It has three kinds of entries: harmless types and functions, those that
+the attributes hold when training begins ("held"), and those that the code of held ones only names.
+Saving applies the list too, so the user learns of a refusal before a restart.
 """
 
 from __future__ import annotations
@@ -122,19 +123,24 @@ class RestoreAllowlist:
         )
         if is_harmless or kind in self._held_types:
             return True
-        # A class that the script only names must be its own, or not a tool such as a logger.
+        # Allow a class that the script only names if the user's files define it, or if it is not a
+        # tool such as a logger.
         if kind in self._used_by_script and (user_files(kind) or not is_tool_type(kind)):
             return True
+        # A dataclass or a named tuple without methods has no code that saved fields could steer.
         return _is_record(kind)
 
     def may_refer_to(self, value: Any, is_imported: bool = False) -> bool:
         """Return whether a restore may put this function, class or constant in an attribute.
 
-        The script may call it from there. ``is_imported`` says that the state was imported. Such
-        state gets no helper that the script only names: it could choose the arguments of one that
-        runs a command.
+        The script may call it from there. So allow only harmless or held ones, mathematical
+        functions that the script names, and the script's own classes and functions.
+
+        ``is_imported``: the state comes from a path or from another project. It may not refer to
+        that last group, because it could choose the arguments of a helper that runs a command.
         """
         if isinstance(value, Enum) or isinstance_by_name(value, "torch.dtype"):
+            # A constant is harmless, unless its enum class makes it callable.
             return not callable(value) or type(value) in self._used_by_script
         if not isinstance(value, FUNCTIONS):
             return False
@@ -214,6 +220,7 @@ def may_set(owner: Any, name: Any) -> bool:
         return True
     if type(name) is not str:
         return False
+    # Of torch's own attributes in a module, only the mode ``training`` is data.
     if is_module(owner) and name != "training" and name in module_internals():
         return False
     kind: type = type(owner)
@@ -229,6 +236,7 @@ def _is_data_field(kind: type, name: str) -> bool:
     is_slot_or_cache = isinstance(member, MemberDescriptorType | cached_property)
     if is_slot_or_cache or name in getattr(kind, "__dataclass_fields__", ()):
         return True
+    # Methods and properties are descriptors. A plain class attribute, or none at all, is fine.
     return not hasattr(type(member), "__get__")
 
 
@@ -244,6 +252,7 @@ def find_object(name: list[str]) -> Any:
             for kind in _subclasses(object)
             if kind.__qualname__ == qualified and kind.__module__ == module
         ]
+        # Without a match, this raises IndexError, which is a LookupError.
         return matches[-1]
     current: Any = sys.modules[module]
     for part in qualified.split("."):
@@ -295,8 +304,11 @@ def _functions_of(value: Any) -> Iterator[Any]:
 
 
 def _find_referenced(function: FunctionType, owner: Any) -> list[Any]:
-    """Return the classes and functions that a function takes from its module, its closure, other
-    modules and its class ``owner``.
+    """Return the classes and functions that a function's code may use.
+
+    We look up each name in the code in all places where it could be: the function's globals, the
+    loaded modules, and the classes nested in ``owner``, which is the class of a method. Then we add
+    the closure, and the members of each module that we have found.
     """
     names = _names_in(function.__code__)
     values: list[Any] = [function.__globals__.get(name) for name in names]

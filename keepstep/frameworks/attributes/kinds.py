@@ -194,6 +194,8 @@ def fields_of(value: Any, weights: bool = True) -> dict[Any, Any]:
 
     ``weights=False`` leaves out the children and the mode of a torch module, and all that its
     ``state_dict`` has.
+
+    Such a module keeps its plain attributes, and the buffers that are not persistent.
     """
     if isinstance(value, dict):
         return dict(value)

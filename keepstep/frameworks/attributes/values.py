@@ -1,8 +1,14 @@
 """Converts the value of an attribute to a state tree, and back. Each node is ``{kind: body}``.
 
 Nothing is pickled. Classes and functions are saved by name, if the ``allowlist`` has them, and must
-be imported when they are restored. An object that is saved elsewhere, such as the model or one of
-its weights, becomes a reference.
+be imported when they are restored. A "known" object is saved elsewhere, such as the model or one of
+its weights, so it becomes a reference. These are the main kinds of nodes:
+
+- "value" and "tensor": the data itself.
+- "known": the name of a known object. "view": the name of a weight whose memory a tensor shares.
+- "again": the path at which this snapshot has saved the same object before.
+- "named": a class, a function, an enum member or a dtype, as [module, qualified name].
+- "container" and "object": their contents, as further nodes.
 """
 
 from __future__ import annotations
@@ -198,6 +204,7 @@ class ValueSaver:
         says that it lies inside a deep copy of a known module.
         """
         kind = type(value)
+        # Note paths that end like a model file, such as ".pt", because a restart may need the file.
         if kind in (str, PosixPath) and str(value).endswith(SUFFIXES):
             self.files.add(str(value))
         if kind in SCALARS:
@@ -230,22 +237,26 @@ class ValueSaver:
             return self._save_container(value, path, depth + 1)
         if is_listed(kind, GENERATORS):
             return _save_generator(value)
+        # A helper is an object whose fields are its state, unlike a client or a logger.
         if not is_helper(value, self._allowlist.packages):
             raise UnsavableValueError(value)
         return self._save_object(value, path, depth + 1, in_copy)
 
     def items(self, value: Any, path: str, depth: int = 0) -> ValueNode:
-        """Save the contents of a container. For a dict, save its keys and then its values.
+        """Save the contents of a container. Raises UnsavableValueError.
 
-        Raises UnsavableValueError.
+        A dict becomes "pairs": a node for its keys and one for its values. Other containers become
+        "values" if all items are scalars, "stack" if they fit into one array, and else "nodes".
         """
         if isinstance(value, dict):
+            # The "#" keeps the paths of the keys apart from those of the values.
             keys_node = self._save_keys(value, f"{path}#", depth)
             values_node = self.items(list(value.values()), path, depth)
             return {"pairs": [keys_node, values_node]}
         items = list(value)
         item_types = set(map(type, value))
         if item_types <= SCALARS:
+            # As in ``save``, note the texts that may name a model file.
             if str in item_types:
                 self.files.update(
                     item for item in items if type(item) is str and item.endswith(SUFFIXES)
@@ -264,7 +275,11 @@ class ValueSaver:
         return {"nodes": [self.save(item, f"{path}.{i}", depth) for i, item in enumerate(items)]}
 
     def _save_keys(self, value: dict[Any, Any], path: str, depth: int) -> ValueNode:
-        """Save a dict's keys. One that ``KnownObjects.add_key`` has noted is saved by its name."""
+        """Save a dict's keys.
+
+        A key may be an object of the script that is hashed by identity, so that a restored copy
+        would be another key. ``KnownObjects.add_key`` has named those, and we save only the name.
+        """
         names = self._known_objects.key_names
         if names.keys().isdisjoint(map(id, value)):
             return self.items(list(value), path, depth)
@@ -290,7 +305,9 @@ class ValueSaver:
     def _save_object(self, value: Any, path: str, depth: int, in_copy: bool) -> ValueNode:
         """Save an object by its fields.
 
-        The copy of a known module needs only its weights and numbers: the original has the rest.
+        A torch module may be a deep copy of a known one, as an average of the model's weights is. A
+        restore then copies that "original" again. So the copy and all modules inside it
+        (``in_copy``) need no class, and only their scalars, tensors and submodules.
         """
         self.seen[id(value)] = path, value
         original = (
@@ -304,6 +321,7 @@ class ValueSaver:
                 for key, item in fields.items()
                 if type(item) in SCALARS or is_torch_tensor(item) or is_module(item)
             }
+        # Refuse now what a restore would refuse, such as a field that hides a method.
         if not all(may_set(value, key) for key in fields):
             raise DisallowedValueError(value)
         body: ValueNode = {
@@ -419,6 +437,7 @@ def _choose_device(kind: str) -> Any:
 def _load_tensor(body: list[Any]) -> Any:
     """Return a copy of a tensor that ``_save_array`` has saved, on its former type of device."""
     tensor, device_type, is_parameter, requires_grad = body
+    # Snapshots hold only bytes, so the tensor may have come back on another type of device.
     device = tensor.device if tensor.device.type == device_type else _choose_device(device_type)
     tensor = tensor.to(device, copy=True)
     if is_parameter:
@@ -428,6 +447,7 @@ def _load_tensor(body: list[Any]) -> Any:
 
 def _load_generator(body: list[Any]) -> Any:
     """Rebuild a random generator that ``_save_generator`` has saved."""
+    # Only torch's generators have a device type, and only NumPy's have a bit generator.
     class_name, bit_generator_name, state, *device_types = body
     if bit_generator_name:
         bit_generator = _find_listed(bit_generator_name, BIT_GENERATORS)()
@@ -440,7 +460,8 @@ def _load_generator(body: list[Any]) -> Any:
 class ValueLoader:
     """Rebuilds the values of one snapshot, in the order in which they were saved.
 
-    ``seen`` has the objects by path.
+    ``seen`` has the objects by path. ``move`` changes file paths inside the folders of the process
+    that saved the state to the same places in this process's folders.
     """
 
     def __init__(
@@ -473,6 +494,7 @@ class ValueLoader:
             case "again":
                 return self.seen[body]
             case "named":
+                # Imported state, from a path or from another project, may name fewer functions.
                 return _find_allowed(
                     body, lambda found: self._allowlist.may_refer_to(found, SOURCES.is_imported)
                 )
@@ -488,17 +510,24 @@ class ValueLoader:
                 return self._load_container(body, path)
             case "object":
                 return self._load_object(body, path, inside_copy)
+        # What remains are simple values, such as a datetime or a range.
         return _REBUILD[kind](body)
 
     def items(self, node: ValueNode, path: str) -> list[Any]:
-        """Return the contents of a container; for a dict, its pairs."""
+        """Return the contents of a container that ``ValueSaver.items`` has saved.
+
+        For a dict, return its (key, value) pairs. A "stack" is a long list of numbers in one array.
+        "values" are scalars, and "nodes" are any other items.
+        """
         if "pairs" in node:
             keys = self._load_keys(node["pairs"][0], f"{path}#")
             values = self.items(node["pairs"][1], path)
             return list(zip(keys, values, strict=True))
         if "stack" in node:
             stack = self.load(node["stack"], path)
-            if stack.ndim != 1:  # an empty array may have any number of rows
+            # A checkpoint may come from anyone. An empty array with a second axis could claim any
+            # number of rows, and each would become an item.
+            if stack.ndim != 1:
                 raise ValueError("a list of numbers has another shape")
             return list(map(copy_tree, stack))
         if "values" in node:
@@ -524,6 +553,7 @@ class ValueLoader:
         if base is None:
             raise LookupError(f"{kind} is not a container")
         items = self.items(body, path)
+        # This is a deque's ``maxlen`` or a defaultdict's factory, and None for other classes.
         option = self.load(body["option"], path)
         if base is tuple and hasattr(kind, "_fields"):  # a named tuple
             if len(items) != len(kind._fields):
@@ -535,13 +565,17 @@ class ValueLoader:
             return fill_container(deque(maxlen=option), items)
         if kind is defaultdict:
             return fill_container(defaultdict(option), items)
+        # Skip the constructor, because that of a subclass may need arguments.
         return fill_container(base.__new__(kind), items)
 
     def _load_object(self, body: ValueNode, path: str, target: Any) -> Any:
         """Rebuild an object from its saved fields, without calling its constructor.
 
-        The copy of a known module starts as a deep copy of that module. Its submodules are filled
-        in place, and are passed as ``target``.
+        The object that gets the fields comes from one of three places:
+
+        - If it was a copy of a known module, we make a deep copy of that "original".
+        - If it has a saved class, we create an empty object of that class.
+        - Otherwise it is a submodule of such a copy, and the caller passes it as ``target``.
         """
         if body["original"] is not None:
             target = copy.deepcopy(self._known_objects.modules[body["original"]])
@@ -550,11 +584,14 @@ class ValueLoader:
             target = SimpleNamespace() if kind is SimpleNamespace else object.__new__(kind)
         elif not is_module(target):
             raise LookupError("it has another type")
+        # An empty module needs torch's internals first. Register its buffers, so that they do not
+        # become plain attributes below.
         if "class" in body and is_module(target):
             sys.modules["torch"].nn.Module.__init__(target)
             for key, persistent in body["buffers"].items():
                 target.register_buffer(key, None, persistent)
         current_fields = fields_of(target)
+        # Note the object before loading its fields, because they may refer back to it.
         self.seen[path] = target
         for key, node in body["fields"].items():
             if not may_set(target, key):

@@ -3,6 +3,9 @@ its size.
 
 A large constant, such as a dataset or a frozen teacher, is never copied or read in full. Of a large
 array or container we compare a sample.
+
+A "watch" remembers one value as it was when training began. As a rule, only values that have
+changed since are saved, because a restart runs the script again, which builds the others.
 """
 
 from __future__ import annotations
@@ -298,6 +301,9 @@ class FieldsWatch(ValueWatch):
         """Return whether it is a torch module that still holds only its initial constants.
 
         This check is far faster than ``fields``, and is true of most layers.
+
+        It has the same attribute names as at first, no buffer that its ``state_dict`` leaves out,
+        and the same objects in its fields. A ``dirty`` field has changed once, and must be saved.
         """
         if self._constant_names is None:
             return False
@@ -310,7 +316,12 @@ class FieldsWatch(ValueWatch):
         )
 
     def rewind(self, earlier: FieldsWatch, keys: Iterable[Any]) -> None:
-        """Compare these fields with their values in ``earlier`` from now on."""
+        """Compare the fields ``keys`` with their values in the ``earlier`` watch from now on.
+
+        So changes between the two watches get saved too. A field that ``earlier`` lacks counts as
+        new.
+        """
+        # Turn off the shortcut of ``is_untouched``.
         self._constant_names = None
         for key in keys:
             self.watches.pop(key, None)
@@ -318,7 +329,11 @@ class FieldsWatch(ValueWatch):
                 self.watches[key] = earlier.watches[key]
 
     def may_restore(self, key: Any) -> bool:
-        """Whether saved state may change this field."""
+        """Whether saved state may change this field.
+
+        It may change a field that the object had when training began. It may add a new one only as
+        data: not over a method, and not over a submodule whose weights are saved elsewhere.
+        """
         if key in self.locked or key in self._skipped:
             return False
         if key in self.watches:
@@ -366,10 +381,11 @@ class WatchFactory:
 
     def watch(self, value: Any, depth: int = 0) -> ValueWatch:
         """Return a watch for ``value``, which lies ``depth`` levels inside an attribute."""
+        # The script has put this function or class here, so a restore may refer to it too.
         if isinstance(value, FUNCTIONS):
             self.allowlist.add_callable(value)
-        # These need no watch: they are constant, too deep, watched or saved elsewhere, or not
-        # state.
+        # A plain ``ValueWatch`` never reports a change. It suits values that are constant, too
+        # deep, already watched, saved elsewhere, or tools without state, such as loggers.
         if (
             type(value) in SCALARS
             or depth > MAX_DEPTH
@@ -389,13 +405,16 @@ class WatchFactory:
         # DeepSpeed's ZeRO-3 gives ``ds_id`` to the modules that it shards.
         if isinstance_by_name(value, *SHARDED) or (is_module(value) and "ds_id" in vars(value)):
             return self.watch_sharded(value, depth)
+        # Keras and TensorFlow objects keep their state in variables.
         if variables_of(value) is not None:
             return _VariablesWatch(value)
         if has_state_dict(value) or (not is_module(value) and is_generator(value)):
             self.allowlist.add_type(type(value))
             return _StatefulWatch(value)
+        # A helper is an object whose fields are its state, such as a meter.
         if is_helper(value, self.allowlist.packages):
             return FieldsWatch(value, self, depth)
+        # An iterator has a position that we cannot save, so its watch refuses to save it.
         return OpaqueWatch(value) if isinstance(value, Iterator) else ValueWatch(value)
 
     def watch_sharded(self, model: Any, depth: int) -> ValueWatch:
@@ -403,7 +422,13 @@ class WatchFactory:
         return OpaqueWatch(model)
 
     def _watch_container(self, value: Any, depth: int) -> ValueWatch:
-        """Watch a short container item by item where that is possible, and any other as a whole."""
+        """Watch a short container item by item where that is possible, and any other as a whole.
+
+        Item by item (``FieldsWatch``), only the items that change are saved. That needs keys that
+        can name them, and is of no use for a list of scalars. A ``ContainerWatch`` saves all items
+        after any change. In a long container, it looks inside only a sample of them.
+        """
+        # The script has built this container, so a restore may build one of its kind too.
         self.allowlist.add_type(type(value))
         if isinstance(value, defaultdict) and isinstance(value.default_factory, FUNCTIONS):
             self.allowlist.add_callable(value.default_factory)
@@ -423,7 +448,9 @@ class WatchFactory:
                 return ValueWatch(value)
             watched_items = items
         else:
-            stride = min(len(value), COMPARED_ITEMS) // SAMPLED_ITEMS | 1  # an odd number
+            # Spread about SAMPLED_ITEMS over the first COMPARED_ITEMS. ``| 1`` makes the stride
+            # odd, and so never 0.
+            stride = min(len(value), COMPARED_ITEMS) // SAMPLED_ITEMS | 1
             watched_items = islice(items, 0, COMPARED_ITEMS, stride)
         item_watches = [
             self.watch(item, depth + 1) for item in watched_items if type(item) not in SCALARS

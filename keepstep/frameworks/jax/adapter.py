@@ -3,6 +3,10 @@
 Ranks share the arrays that are replicated across all of them. Shards, local arrays and all other
 leaves belong to their rank. A pytree's structure is not saved, because it may hold functions: the
 restored leaves go into the tree that the script passes.
+
+The "parts" are the objects that the script has passed to ``run.restore``, by name. A "growing"
+part, such as a history of losses, may gain items during training. It is saved whole, because its
+leaves would not fit the tree that a restarted script passes.
 """
 
 from __future__ import annotations
@@ -89,6 +93,7 @@ class JaxAdapter(PlainAdapter):
 
     @classmethod
     def join(cls, environment: RankConfig) -> JaxAdapter:
+        # Check the private names that we need for joining and for restoring arrays.
         JOIN.check(jax=jax)
         ARRAYS.check(jax=jax)  # now, and not in the first restart
         if (
@@ -109,7 +114,9 @@ class JaxAdapter(PlainAdapter):
             name: len(part) for name, part in parts.items() if type(part) is list
         }
         self._growing_parts = {name for name, part in parts.items() if not _is_pytree(part)}
-        if not self._arrays_at_last_step:  # called by ``restore``
+        # Without a finished step, the caller is ``run.restore``, and not a step that has replaced
+        # a part. The first step compares its arrays with these, to find parts that do not train.
+        if not self._arrays_at_last_step:
             jax_group.connect_devices()
             self._initial_arrays = {name: _make_array_refs(part) for name, part in parts.items()}
 
@@ -177,6 +184,7 @@ class JaxAdapter(PlainAdapter):
         Each rank publishes fingerprints, and reads those that its neighbors have published so far.
         So the later of two ranks notices a difference, and neither waits.
         """
+        # A single rank has no store. After a restore, all copies come from the same saved array.
         if self.store is None or self._resumed:
             return None
         leaves = {
@@ -219,17 +227,23 @@ class JaxAdapter(PlainAdapter):
         )
 
     def capture(self, parts: dict[str, Any]) -> tuple[dict[str, Any], RankLocalState]:
-        """Return the arrays that are replicated on all ranks, and the rest as this rank's state."""
+        """Return the arrays that are replicated on all ranks, and the rest as this rank's state.
+
+        Pytrees are saved by their leaves. The other parts are saved whole, as for plain code.
+        """
         trees = {
             name: _get_leaves_by_path(part) for name, part in self._select_pytrees(parts).items()
         }
         other_parts = {name: part for name, part in parts.items() if name not in trees}
         shared, own = super().capture(other_parts)
+        # A growing part may now hold something that cannot be saved whole. Then we save it by its
+        # leaves after all, now and in later snapshots.
         for name, state in own.parts.items():
             if _is_pytree(parts[name]) and _needs_leaves(parts[name], state):
                 self._growing_parts_saved_by_leaves.add(name)
                 trees[name] = _get_leaves_by_path(parts[name])
         for name, leaves in trees.items():
+            # Add the entry even if it stays empty: ``apply`` recognizes pytrees by it.
             shared[name] = {}
             own.parts[name] = {}
             for path, leaf in leaves.items():
@@ -252,6 +266,7 @@ class JaxAdapter(PlainAdapter):
         NNX objects are changed in place. Raises StateError naming the leaf.
         """
         self._resumed = True
+        # ``shared`` has an entry for exactly the parts that were saved by their leaves.
         meshes = _find_meshes([parts[name] for name in shared])
         trees = {
             name: _restore_part(name, parts[name], shared[name] | own.parts[name], meshes)
@@ -270,7 +285,11 @@ class JaxAdapter(PlainAdapter):
         }
 
     def choose_samples(self, name: str, part: Any) -> LeafSelector | None:
-        """Choose some arrays of a pytree once, and return a function that picks them again."""
+        """Choose some arrays of a pytree once, and return a function that picks them again.
+
+        KeepStep samples these arrays around each step, to check that a restart is exact. The
+        function finds them by their positions among the leaves, which is faster than by path.
+        """
         if self._is_growing(name, part) or not _is_pytree(part):
             return None
         leaves_with_path = jax.tree.leaves_with_path(_unwrap_nnx(part))
@@ -281,6 +300,7 @@ class JaxAdapter(PlainAdapter):
         leaf_count = len(leaves_with_path)
 
         def select(tree: Any) -> SelectedLeaves:
+            # A list may have begun to grow since, which shifts the positions.
             if self._is_growing(name, tree):
                 return select_from_state(tree)
             leaves = jax.tree.leaves(_unwrap_nnx(tree))
@@ -343,10 +363,12 @@ def _find_stale_parts(
         if _has_same_arrays(parts[name], references)
     ]
     if len(unchanged) < len(initial_arrays):
-        # Something trains, so a part whose updates we would see may just be frozen.
+        # Another part has changed, so the script trains. We would see the updates of a part that
+        # it passes to ``run.step``, or that changes in place. So such a part is just frozen.
         unchanged = [
             name for name in unchanged if name not in passed and not _changes_in_place(parts[name])
         ]
+    # A part without arrays has nothing to update.
     return [name for name in unchanged if initial_arrays[name]]
 
 
@@ -390,8 +412,10 @@ def _is_pytree(part: Any) -> bool:
 
 
 def _needs_leaves(part: Any, whole_state: Any) -> bool:
-    """Whether a growing part now holds a class that only JAX can take apart, or arrays that need
-    the script's mesh.
+    """Return whether a growing part can no longer be saved whole, as ``whole_state``.
+
+    That is so if it holds a class that only JAX can take apart, or an array on several devices. To
+    restore such an array, we need the mesh of the script's own array in its place.
     """
     try:
         flatten_tree(whole_state, scalars=[])
@@ -489,6 +513,7 @@ def _restore_part(
         path = jax.tree_util.keystr(key_path)
         node = saved.get(path, new_leaf)  # functions are not saved
         try:
+            # A leaf was saved as a plain value, as the node of a deque, or as that of a JAX array.
             if not isinstance(node, dict):
                 return load_tree(node)
             if DEQUE in node:

@@ -64,6 +64,7 @@ def array_to_node(array: jax.Array) -> dict[str, Any]:
             "Pass the newest state to each step, as in run.step(state=state)"
         )
     key_impl = None
+    # NumPy cannot hold a random key, so save its raw data and the name of its generator.
     if jax.dtypes.issubdtype(array.dtype, jax.dtypes.prng_key):
         key_impl = str(jax.random.key_impl(array))
         array = jax.random.key_data(array)
@@ -72,7 +73,8 @@ def array_to_node(array: jax.Array) -> dict[str, Any]:
     )
     if array.is_fully_replicated and array.sharding.addressable_devices:
         return {ARRAY: description, "data": np.asarray(array)}
-    # Replicas have the same offset, so this keeps one of each.
+    # The array is sharded, so save this rank's pieces. Devices that hold replicas of a piece have
+    # the same offset, so the dict keeps one of each.
     shards = {
         _index_to_box(shard.index, array.shape).offset: shard.data
         for shard in array.addressable_shards
@@ -149,16 +151,18 @@ def node_to_array(node: dict[str, Any], like: Any, meshes: Sequence[Mesh]) -> ja
     if jax.dtypes.canonicalize_dtype(dtype) != dtype:
         raise StateError(f"it was saved as {dtype}, which needs jax_enable_x64")
     sharding = _choose_sharding(description, getattr(like, "sharding", None), meshes)
+    # Read the piece that each local device needs. The saved shards may have another layout.
     indices = sharding.addressable_devices_indices_map(shape)
     local_boxes = [_index_to_box(index, shape) for index in indices.values()]
     with ReadBatch() as reads:
         pieces = [read_box(reads, data, box, np.empty(box.shape, dtype)) for box in local_boxes]
-    # JAX's public functions cannot create a weakly typed array, and ``device_put`` compares the
-    # values of all ranks.
+    # Use private functions. The public ones cannot create a weakly typed array, and ``device_put``
+    # would start a collective to compare the values of all ranks.
     abstract_value = jax._src.core.ShapedArray(shape, dtype, weak_type=description["weak"])
     # In early versions, a type has no sharding.
     if hasattr(jax._src.core, "update_aval_with_sharding"):
         abstract_value = jax._src.core.update_aval_with_sharding(abstract_value, sharding)
+    # JAX allows an uncommitted array only on a single device.
     committed = description["committed"] or sharding.num_devices > 1
     array = jax._src.interpreters.pxla.batched_device_put(
         abstract_value, sharding, pieces, list(indices), committed=committed
@@ -192,9 +196,11 @@ def _choose_sharding(
         elif description["device_count"] != jax.device_count():
             return new_sharding
         else:
-            meshes = [new_sharding.mesh, *meshes]
+            meshes = [new_sharding.mesh, *meshes]  # try the new array's own mesh first
     if "spec" not in description:  # it was not saved from a mesh
         return new_sharding or SingleDeviceSharding(jax.local_devices()[0])
+    # Prefer a mesh of the script with the saved axis names. If the number of devices is unchanged,
+    # its axes must have the saved sizes too.
     if description["device_count"] == jax.device_count():
         meshes = [mesh for mesh in meshes if dict(mesh.shape) == description["axes"]]
     fitting_meshes = [mesh for mesh in meshes if mesh.axis_names == tuple(description["axes"])]
@@ -205,7 +211,11 @@ def _choose_sharding(
 
 
 def _rebuild_saved_mesh(description: dict[str, Any]) -> Mesh:
-    """Rebuild the mesh. If it had all devices, its first axis adapts to their number."""
+    """Rebuild the mesh of a saved array. Raises StateError if it does not fit the job's devices.
+
+    "order" lists the mesh's devices by their positions in ``jax.devices()``. It is None if the mesh
+    had all devices in that order. Then its first axis adapts to their current number.
+    """
     devices = np.array(jax.devices())
     device_order = description["order"]
     (_, *inner_sizes) = description["axes"].values()

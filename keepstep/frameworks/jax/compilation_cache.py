@@ -50,6 +50,8 @@ class CompilationCache:
         """Add or replace an entry, unless the cache is full. Raises OSError."""
         value = _checksum(value) + value
         self._path.mkdir(exist_ok=True)
+        # Measure the folder only once. The free bytes are divided among all processes that write
+        # different entries, so that together they keep the limit.
         if self._bytes_left is None:
             free_bytes = self._max_bytes
             for path in self._path.iterdir():
@@ -58,6 +60,7 @@ class CompilationCache:
             self._bytes_left = free_bytes // self._writers
         if len(value) > self._bytes_left:
             return
+        # The draft has a unique name, because several ranks may write the same key at once.
         draft = self._path / f".{uuid.uuid4().hex}"
         try:
             write_atomically(self._path / key, value, draft=draft)
@@ -71,7 +74,11 @@ def _checksum(value: bytes) -> bytes:
 
 
 def use_job_cache() -> None:
-    """Cache all compiled functions in the job's folder, unless the user has chosen another one."""
+    """Cache all compiled functions in the job's folder, unless the user has chosen another one.
+
+    We replace JAX's file cache with ``CompilationCache``, and let every rank write to it. Both
+    wrappers check the folder again at each call, because the script may choose its own later.
+    """
     folder = os.environ.get("KEEPSTEP_CACHE_DIR")
     if not folder or jax.config.jax_compilation_cache_dir:
         return

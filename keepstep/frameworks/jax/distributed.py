@@ -80,13 +80,15 @@ def choose_rank_gpus(local_rank: int, local_world_size: int, visible: str) -> li
 
 
 def join_ranks(**given: Any) -> None:
-    """Join the other ranks, unless that is done.
+    """Join the other ranks through ``jax.distributed``, unless that is done.
 
-    ``given`` are the script's arguments for ``jax.distributed.initialize``.
+    ``given`` are the script's arguments for ``jax.distributed.initialize``. They win over those
+    that we derive from the job. A job with one rank joins only if the script gives an address.
     """
     environment = read_environment()
     place = environment.place
     _check_version()
+    # Do this before the early return, because a single rank needs the cache too.
     COMPILE_CACHE.attempt(use_job_cache)
     is_alone = place.world_size == 1 and "coordinator_address" not in given
     if has_joined() or is_alone:
@@ -101,21 +103,25 @@ def join_ranks(**given: Any) -> None:
         os.environ.get("JAX_COORDINATOR_ADDRESS")
         or f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
     )
+    # Unless the script has chosen another address, rank 0 listens at the job's.
     if given.get("coordinator_address", job_address) == job_address:
         options["coordinator_address"] = job_address
         options["coordinator_bind_address"] = job_address  # by default, JAX listens on all
         if place.rank > 0:
             _wait_for_listener(job_address)
     options.update(given)
-    # Slurm's variables describe the node, not this rank.
+    # Do not let JAX detect a cluster: Slurm's variables describe the node, not this rank.
     options["cluster_detection_method"] = "deactivate"
 
     # Take the method from the class, because our wrapper is on the object.
     initialize = partial(type(_get_global_state()).initialize, _get_global_state())
-    if environment.shm:  # an agent watches this rank, so the job's own limits apply
+    # An agent watches this rank and applies the job's time limits, so lift those of JAX. Their
+    # names depend on its version.
+    if environment.shm:
         supported = inspect.signature(initialize).parameters
         options |= {name: limit for name, limit in _NO_LIMITS.items() if name in supported}
     _configure_gloo()
+    # Afterward, disconnect any process outside the job that has reached the new port.
     with cut_untrusted_peers("JAX's coordination service"):
         initialize(**options)
     _take_back_signals()
@@ -125,10 +131,11 @@ def _take_back_signals() -> None:
     """Set the handlers of SIGTERM and SIGABRT after JAX's initialization, if this thread can."""
     if threading.current_thread() is not threading.main_thread():
         return
-    # JAX's preemption service has taken SIGTERM. We cannot turn it off, because Orbax needs it.
+    # JAX's preemption service has taken SIGTERM in native code. Python still knows the earlier
+    # handler, so install that again. We cannot turn the service off, because Orbax needs it.
     signal.signal(signal.SIGTERM, signal.getsignal(signal.SIGTERM) or signal.SIG_DFL)
-    # JAX aborts when rank 0 dies. Python's stacks would push that reason out of the log lines by
-    # which KeepStep assigns blame.
+    # JAX aborts when rank 0 dies, and prints why. KeepStep reads that in the last log lines to
+    # assign blame. A handler that prints Python's stacks would push it out of those lines.
     signal.signal(signal.SIGABRT, signal.SIG_DFL)
 
 
@@ -195,9 +202,10 @@ def _initialize_unguarded(
 
 
 def _shutdown_unless_failing(shutdown: Any) -> None:
-    """Leave the shutdown to the exit handlers if the script is failing, as in a ``finally`` block.
+    """Wrap JAX's ``shutdown``, and skip it while the script is failing, as in a ``finally`` block.
 
-    See ``_exit_if_failed``.
+    It would wait for the other ranks, while they wait for this one. ``_exit_if_failed`` then ends
+    the process.
     """
     error = sys.exc_info()[1]
     is_clean_exit = isinstance(error, SystemExit) and not error.code
@@ -219,16 +227,20 @@ class _RecordedExit(SystemExit):
 
 
 def _exit_and_record(original_exit: Callable[[Any], None], code: Any = None, /) -> None:
-    """Wrap ``sys.exit``, so that ``_exit_if_failed`` learns of a failing exit code."""
+    """Wrap ``sys.exit``, so that ``_exit_if_failed`` learns of a failing exit code.
+
+    An exit handler cannot read that code. ``_RecordedExit`` records it, unless the script catches
+    the exception. Only an exit in the main thread ends the process.
+    """
     if code and has_joined() and threading.current_thread() is threading.main_thread():
         raise _RecordedExit(code)
     original_exit(code)
 
 
 def _exit_if_failed() -> None:
-    """Skip JAX's exit handler after a failure.
+    """After a failure, end the process at once, before JAX's exit handler runs.
 
-    It waits for the other ranks, while they wait for this one.
+    That handler would wait for the other ranks, while they wait for this one in a collective.
     """
     code = exit_status.exit_code
     if not code and hasattr(sys, "last_value"):  # Python sets that for an uncaught exception
@@ -262,6 +274,7 @@ class CoordinationStore:
 
 
 def install_hooks() -> None:
+    """Hook JAX's start and shutdown. If its version does not fit, only warn when it starts."""
     GPU_CHECK.attempt(check_at_first_use)
     try:
         _check_version()
@@ -295,7 +308,8 @@ def check_at_first_use() -> None:
             undo.close()  # check only once
         return backends
 
-    # ``wrap`` would swallow the error about missing GPUs.
+    # Use ``replace``, because ``wrap`` would treat the error about missing GPUs as a failure of the
+    # patch, and swallow it.
     undo = GPU_CHECK.replace(jax._src.xla_bridge, backends=checked)
 
 

@@ -81,8 +81,10 @@ class JaxHyperparameters(PartHyperparameters):
             nodes = {}
             for path in edited_paths:
                 leaf = restored_leaves[path]
+                # Training may have changed the old value, as a schedule does. Keep that factor.
                 value = rescale_rate(old_values[path], new_values[path], _read_scalar(leaf))
                 change = HyperparameterChange(name + path, old_values[path], new_values[path])
+                # Replace only the data, so that the array keeps its type and its sharding.
                 nodes[path] = array_to_node(leaf) | {"data": np.asarray(value, leaf.dtype)}
                 if value != change.new:
                     change = replace(change, note=f"its schedule is now at {format_value(value)}")

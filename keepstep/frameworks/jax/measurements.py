@@ -74,7 +74,11 @@ def make_profiler_options() -> jax.profiler.ProfileOptions:
 
 
 def read_trace_events(file: Path) -> Iterator[TraceEvent]:
-    """Yield the steps of a trace, and the operations of the devices that train."""
+    """Yield the steps of a trace, and the operations of the devices that train.
+
+    In a trace, a plane is a device, and a line is one of its threads or streams. On GPUs we take
+    the kernels of all streams. On CPUs we take the host's XLA operations.
+    """
     on_cpu = jax.default_backend() == "cpu"
     for plane in jax.profiler.ProfileData.from_file(str(file)).planes:
         for lane, line in enumerate(plane.lines):

@@ -4,6 +4,11 @@ Ranks share the parameters that DistributedDataParallel or DeepSpeed replicates,
 optimizers that have only such parameters. All other state belongs to its rank: buffers (batch norm
 statistics differ between ranks until the next forward pass), modules outside DDP, schedulers, data
 and random generators. A script that runs alone gets a group of one, so that DDP works there too.
+
+The "parts" are the objects that the script has passed to ``run.restore``, by name. An "engine" is
+DeepSpeed's. A "flat" module has parameters that FullyShardedDataParallel or ZeRO 3 has flattened
+and cut into shards. A "node" is the form in which a DTensor or another tensor subclass is saved. A
+"placement" lists the tensors that are on the accelerator, so that a restore can put them back.
 """
 
 from __future__ import annotations
@@ -176,9 +181,12 @@ class TorchAdapter(FrameworkAdapter):
 
     def _join_process_group(self, place: RankPosition, launched: bool) -> None:
         """Create the default group unless the script has one, and set ``store`` to its store."""
-        if "KEEPSTEP_SHM" in os.environ:  # an agent watches this rank, so the job's limits apply
+        # If an agent watches this rank, the job's time limits replace PyTorch's timeouts.
+        if "KEEPSTEP_SHM" in os.environ:
             TIMEOUTS.attempt(lift_timeouts, self.device)
-        if self.device.type != "cpu":  # also if the script's group has only gloo
+        # On an accelerator, a waiting rank looks busy. So tell the agent in which collective it
+        # waits, also if the script's group has only gloo.
+        if self.device.type != "cpu":
             FLIGHT_RECORDER.attempt(
                 watch_collectives,
                 dist.get_world_size() if dist.is_initialized() else place.world_size,
@@ -187,7 +195,7 @@ class TorchAdapter(FrameworkAdapter):
             self.store = create_group(self.device, launched)
             self._has_created_group = True
         elif launched and dist.get_world_size() == place.world_size:
-            # The script or its trainer has joined.
+            # The script or its trainer has created a group of all the job's ranks. Use its store.
             default_group = cast(dist.ProcessGroup, dist.group.WORLD)
             _, self.store = dist.distributed_c10d._world.pg_map[default_group]
 
@@ -196,13 +204,21 @@ class TorchAdapter(FrameworkAdapter):
         return cls(environment.place, environment.launched)
 
     def begin(self, parts: dict[str, Any]) -> None:
+        """Refuse parts that we cannot save, and start to track the others.
+
+        ``run.restore`` calls it, and so does a step that has replaced a part.
+        """
         for name, part in parts.items():
             refuse_unsupported_part(name, part)
             refuse_unsharded(name, part)
             if isinstance(part, torch.nn.Module):
+                # fully_shard may leave weights gathered, but a snapshot reads their shards.
                 reshard_at_each_step(part)
-        reshard_models()  # or we would track the gathered parameters
+        # Free the gathered weights now, or the trackers below would hold them instead of the
+        # shards.
+        reshard_models()
         self._find_wrappers(parts)
+        # With local SGD, the ranks' replicas differ on purpose.
         self._is_local_sgd = not self._is_only_rank and any(
             isinstance_by_name(part, LOCAL_SGD) for part in parts.values()
         )
@@ -211,8 +227,10 @@ class TorchAdapter(FrameworkAdapter):
             for name, ddp in find_ddp_modules(parts).items()
             if ddp.process_group.size() < self._world_size
         ]
+        # This makes the next ``capture`` work out again which weights all ranks share.
         self._shared_weight_names = None
         self._accumulation.begin(parts)
+        # Pass the earlier trackers, so that they keep what they know about unchanged parts.
         self._requires_grad = RequiresGradTracker(parts, self._requires_grad)
         self._bucket_orders = track_bucket_orders(parts, self._bucket_orders)
         if self.timing:
@@ -227,6 +245,8 @@ class TorchAdapter(FrameworkAdapter):
         self._engines = {}
         self._flat_modules = {}
         self._engine_optimizer_names = set()
+        # Find all engines first, because an optimizer may come before its engine. After an error,
+        # ``name`` is the part that has caused it.
         try:
             for name, part in parts.items():
                 engine = find_engine_state(part)
@@ -255,6 +275,7 @@ class TorchAdapter(FrameworkAdapter):
         if self._shared_weight_names is None:
             self._classify_weights(parts)
         assert self._shared_weight_names is not None
+        # An engine saves its optimizer's state, so such an optimizer gets only an empty entry.
         own: dict[str, Any] = {name: {} for name in sorted(self._engine_optimizer_names)}
         shared = {}
         placements = {}
@@ -274,6 +295,7 @@ class TorchAdapter(FrameworkAdapter):
             else:
                 own[name] = state
 
+        # The order of DDP's gradient buckets affects how sums round, so a restart needs it too.
         bucket_orders = {
             name: order.indices
             for name, order in self._bucket_orders.items()
@@ -282,13 +304,16 @@ class TorchAdapter(FrameworkAdapter):
         rank_state = RankLocalState(
             own,
             self._random_state(),
+            # The gradients that no update has used yet.
             window=self._accumulation.state(parts),
             buckets=bucket_orders,
+            # After a resize, all ranks take these modules from rank 0.
             lead=self._modules_with_broadcast_buffers,
             requires_grad=self._requires_grad.state(),
             lora=self._lora_descriptions,
         )
         rank_state.on_device = {} if self.device.type == "cpu" else placements
+        # With local SGD, even the "shared" state differs, so each rank must save its own copy.
         rank_state.has_own_replica = self._is_local_sgd
         return shared, rank_state
 
@@ -303,6 +328,8 @@ class TorchAdapter(FrameworkAdapter):
             name: self._find_shared_weight_names(part) for name, part in ordinary_modules.items()
         }
         self._shared_weight_names = shared_names
+        # An optimizer is shared if it has only these parameters. ``_weight_names`` tells the
+        # weights in a module's state from its other entries.
         self._shared_parameter_ids = set()
         self._weight_names = {}
         for name, part in ordinary_modules.items():
@@ -311,6 +338,7 @@ class TorchAdapter(FrameworkAdapter):
                 if key in shared_names[name]:
                     self._shared_parameter_ids.add(id(parameter))
             self._weight_names[name] = weight_names(module)
+        # DDP copies rank 0's buffers to all ranks in these modules, so a resize may do the same.
         self._modules_with_broadcast_buffers = []
         if not self._is_only_rank:
             self._modules_with_broadcast_buffers = [
@@ -318,6 +346,7 @@ class TorchAdapter(FrameworkAdapter):
                 for name, part in parts.items()
                 if shared_names.get(name) and _broadcasts_buffers(part)
             ]
+        # Snapshots carry these, so that an adapter can be exported without the script.
         self._lora_descriptions = describe_lora_adapters(parts)
 
     def _is_shared_optimizer(self, part: Any) -> bool:
@@ -350,13 +379,16 @@ class TorchAdapter(FrameworkAdapter):
         else:
             state = module_state(unwrap_module(module))
             weight_keys = self._weight_names.get(name, frozenset())
+        # Entries other than weights, such as extra state, may hold any tree. Make them savable.
         extras = {
             key: tensor_to_node(value) if isinstance(value, DTensor) else pack_sequences(value)
             for key, value in state.items()
             if key not in weight_keys
         }
         if name in self._engines:
+            # Add the engine's master weights, moments and counters.
             extras |= self._engines[name].state()
+        # Weights need no placement, because a restore reads them into the module's own tensors.
         extras, placement = record_placement(extras, self.device)
         return state | extras, placement
 
@@ -364,13 +396,16 @@ class TorchAdapter(FrameworkAdapter):
         self, optimizer: torch.optim.Optimizer
     ) -> tuple[dict[str, Any], DevicePlacement]:
         """Return an optimizer's state, and the placement of the tensors outside of "state"."""
+        # The ``state_dict`` of a ZeroRedundancyOptimizer would need a collective.
         if is_zero_optimizer(optimizer):
             state = capture_zero_state(optimizer)
         else:
             state = optimizer_nodes(optimizer.state_dict())
+        # accelerate keeps the gradient scaler in its optimizer, but not in that ``state_dict``.
         scaler = find_grad_scaler(optimizer)
         if scaler:
             state = state | {SCALER: scaler.state_dict()}
+        # The tensors in "state" need no placement, because they follow their parameters.
         extras = {key: value for key, value in state.items() if key != "state"}
         extras, placement = record_placement(extras, self.device)
         return state | extras, placement
@@ -414,12 +449,16 @@ class TorchAdapter(FrameworkAdapter):
                     "If the script changes its parts during training, "
                     "create them before run.restore as they were at step `run.steps`"
                 ) from error
+        # Make DDP build the same gradient buckets as before, so that sums round the same way. This
+        # runs a backward pass and clears the gradients, so it must come first.
         for name, order in own.buckets.items():
             if name in self._bucket_orders:
                 self._bucket_orders[name].replay(order)
+        # Bring back the gradients of an unfinished accumulation.
         if own.window:
             restore_window(parts, own.window)
         self._requires_grad.apply(own.requires_grad)
+        # This comes last, because restoring a loader draws random numbers.
         self._set_random_state(own.random)
         return restored
 
@@ -434,6 +473,10 @@ class TorchAdapter(FrameworkAdapter):
             load_module(unwrap_module(module), state, placement, self.device)
 
     def choose_samples(self, name: str, part: Any) -> LeafSelector | None:
+        """Return a function that picks a few of the part's values, to verify a restart.
+
+        With None, KeepStep picks them from the part's whole state, which is slower.
+        """
         if name in self._engines:
             return choose_from_engine(self._engines[name])
         if name in self._engine_optimizer_names:
@@ -448,6 +491,9 @@ class TorchAdapter(FrameworkAdapter):
         return choose_from_optimizer(part) if is_ordinary_optimizer else None
 
     def hides_gradients(self, parts: dict[str, Any]) -> bool:
+        """Return whether gradients are accumulating in a place where we cannot save them."""
+        # A script may run several passes before it calls ``engine.step``, and the engine does not
+        # count those. Then a pass still waits for its step, and no optimizer has updated.
         engine_is_accumulating = (
             any(engine.awaits_step() for engine in self._engines.values())
             and not self._accumulation.stepped
@@ -476,7 +522,12 @@ class TorchAdapter(FrameworkAdapter):
             order.step_finished()
 
     def steady(self, parts: dict[str, Any]) -> OptimizerTensors | None:
-        """Return the tensors that only an optimizer's update should change, if we can tell them."""
+        """Return the tensors that only an optimizer's update should change, if we can tell them.
+
+        These are the weights and the optimizers' state. A snapshot may copy them in the background,
+        until the next update begins.
+        """
+        # This tracker lists all parameters of the modules, also the frozen ones.
         weights: Sequence[torch.Tensor] = self._requires_grad.parameters()
         # Flattened parameters are stored in their module's shards, so take those instead.
         if self._flat_modules:
@@ -508,7 +559,11 @@ class TorchAdapter(FrameworkAdapter):
         return self._accumulation.changed_since_step
 
     def reseed(self, names: Collection[str], parts: dict[str, Any], rank: int) -> None:
-        """Give a new rank its own random numbers: seed each generator from a draw and ``rank``."""
+        """Give a rank that a resize has added its own random numbers.
+
+        It has restored the generators of another rank. So seed each one in ``names`` from one of
+        its own draws and from ``rank``.
+        """
         reseed_global_generators(names, rank)
         if "torch" in names:
             draw = int(torch.randint(2**62, (1,)))
@@ -538,6 +593,7 @@ class TorchAdapter(FrameworkAdapter):
             self.timing.close()
         if self._has_created_group and dist.is_initialized():
             dist.destroy_process_group()
+        # A thread of gloo that is still busy when Python shuts down would abort the process.
         gloo_threads.wait_until_idle()
 
     def _find_shared_weight_names(self, module: torch.nn.Module) -> frozenset[str]:
@@ -547,6 +603,8 @@ class TorchAdapter(FrameworkAdapter):
         # Without other ranks, or in a DeepSpeed engine that replicates the model, all of them are.
         if self._is_only_rank or (is_deepspeed_engine(wrapper) and is_replicated(wrapper)):
             return frozenset(name for name, _ in named_parameters)
+        # Otherwise only DDP over all ranks keeps parameters equal. It does not for those that it
+        # ignores, and a DTensor may hold another shard on each rank.
         if (
             not isinstance(wrapper, DistributedDataParallel)
             or wrapper.process_group.size() < self._world_size
@@ -595,11 +653,15 @@ def restore_torch_part(
 ) -> Any:
     """Load saved state into an optimizer, a tree or another object. Return the restored part.
 
-    ``places`` says which tensors go back to ``device``. ``replaced``: see ``OriginalArrays``.
+    ``places`` says which tensors go back to ``device``. We read into the part's own tensors where
+    we can, except at the paths in ``replaced``. Training had put other tensors there, and something
+    may still use the original ones.
     """
     if isinstance(part, torch.optim.Optimizer):
+        # The tensors in "state" need no placement, because they follow their parameters.
         extras = {key: value for key, value in state.items() if key != "state"}
         state = state | restore_placement(extras, places or {}, device)
+        # We have added the gradient scaler to the state of an optimizer from accelerate.
         scaler_state = state.pop(SCALER, None)
         if scaler_state and (scaler := find_grad_scaler(part)):
             scaler.load_state_dict(scaler_state)
@@ -612,9 +674,12 @@ def restore_torch_part(
     try:
         placed_state = restore_placement(state, places or {}, device)
     except torch.OutOfMemoryError:
-        # Then the object has its large tensors already, and copies into them.
+        # The device has no room for a second copy, so the object must have its large tensors
+        # already. Pass the state on the CPU, and let the object copy it into them.
         placed_state = restore_placement(state, {}, CPU)
     restored = restore_part(part, placed_state)
     if isinstance(part, DataLoader):
+        # Create its iterator now, because that draws from the global random generators, which the
+        # caller restores afterward.
         begin_restored_epoch(part, load_tree(state))
     return restored

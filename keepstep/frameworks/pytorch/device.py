@@ -21,12 +21,14 @@ def choose_device(local_rank: int) -> torch.device:
     """
     accelerator = accelerator_type()
     gpu_count = count_visible_gpus()
-    # A job without GPUs has these variables. An accelerator that ``VENDORS`` lacks ignores them.
+    # In a job without GPUs, all variables like CUDA_VISIBLE_DEVICES select none. Check them
+    # ourselves, because an accelerator of another vendor ignores them.
     asked_for_none = NO_GPUS.items() <= os.environ.items()
     # Apple's GPUs have no backend for collectives.
     if accelerator is None or not gpu_count or asked_for_none or accelerator == "mps":
         return CPU
-    # No GPU is missing by now. If there are fewer than ranks, the job wants them to be shared.
+    # ``count_visible_gpus`` has raised if GPUs were missing. So if there are fewer GPUs than ranks,
+    # the job wants its ranks to share them.
     device = torch.device(accelerator, local_rank % gpu_count)
     torch.accelerator.set_device_index(device)
     return device

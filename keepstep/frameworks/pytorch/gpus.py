@@ -36,10 +36,9 @@ def _explain_missing_gpus() -> str:
 def check_at_first_use() -> None:
     """Check the GPUs when the script first asks for them.
 
-    Any earlier would start CUDA before the script can set its variables.
-
-    ``torch.cuda.is_available`` calls the wrapped functions. It must stay as it is, because
-    torch.compile knows it by its identity.
+    An earlier check would start CUDA before the script can set its variables. We wrap a private
+    function that ``torch.cuda.is_available`` calls. That public function must stay as it is,
+    because torch.compile knows it by its identity.
     """
     MISSING_GPUS.check(torch=torch)
     has_cuda = hasattr(torch._C, "_cuda_getDeviceCount")
@@ -49,6 +48,7 @@ def check_at_first_use() -> None:
 
     def checked() -> Any:
         count_or_false = original()
+        # Only a rank has an assignment. So the hook stays in a launcher, for the ranks it forks.
         if read_gpu_assignment() is not None:
             # For another accelerator, the answer about CUDA says nothing.
             if has_cuda or accelerator_type() is None:

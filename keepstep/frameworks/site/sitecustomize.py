@@ -129,6 +129,7 @@ def export_hooks() -> None:
 
 def _run_hook(hook: LibraryHook, library: "Any") -> None:
     """Run the hook for an imported library. If it fails, warn instead of failing the import."""
+    # Only hooks that add a callback to a trainer have ``trains``. The user can turn those off.
     if hook.trains and os.environ.get(CALLBACKS_VARIABLE) == "0":
         return
     # The remedy depends on how far we get.
@@ -145,6 +146,8 @@ def _run_hook(hook: LibraryHook, library: "Any") -> None:
             f"KeepStep cannot {hook.purpose}, because its hook for {library.__name__} failed in "
             f"{sys.executable}: {error!r}"
         )
+        # Without its callback, a trainer gets no snapshots. The job learns that if the trainer
+        # really trains. For any other hook, warn now.
         if not _step_down_at_training(library, hook.trains, reason, remedy):
             print(f"keepstep: {reason}. {remedy}", file=sys.stderr, flush=True)
 
@@ -162,10 +165,10 @@ def _check_interpreter() -> None:
 
 
 def _step_down_at_training(library: "Any", trains: str, reason: str, remedy: str) -> bool:
-    """Wrap the library's training method, so that it lowers the job's protection when it runs.
+    """Wrap the library's training method, so that it reports that the job gets no snapshots.
 
-    We wait until then, because many programs only import the library. ``trains`` is "Class.method".
-    Return False if we cannot wrap it.
+    That lowers the job's protection to "none". We wait until the method runs, because many programs
+    only import the library. ``trains`` is "Class.method". Return False if we cannot wrap it.
     """
     class_name, _, method = trains.partition(".")
     trainer = vars(library).get(class_name)

@@ -6,6 +6,11 @@ a tf.random.Generator, or anything that plain code can use. Ranks share the vari
 strategy keeps equal. All others, such as batch norm statistics, are saved for each replica. We read
 and assign only local replicas, because going through the strategy is slow and may start a
 collective.
+
+The parts are passed to ``run.restore``. A script that never calls it may get KeepStep's callback
+"unasked". Its model may be unbuilt, or differ a little from the saved one, so we are more lenient
+with it. Keras may change or create variables after the restore, so the callback can have the state
+applied again, through ``reapply``, until the first step.
 """
 
 from __future__ import annotations
@@ -98,11 +103,13 @@ class TensorFlowAdapter(FrameworkAdapter):
         require_gpus("TensorFlow", len(tf.config.list_physical_devices("GPU")))
         adapter = cls(environment.strategy, environment.devices)
         if environment.strategy == MULTI_WORKER:
+            # The ranks agree on snapshots through this key-value store.
             adapter.store = open_store(environment)
             adapter.strategy = join_workers(environment.place)
-            # Other workers ask rank 0 before each collective. TensorFlow 2.21's profiler uses that
-            # event after freeing it, and may crash.
+            # Only rank 0 may profile. The other workers send it a request before each collective.
+            # TensorFlow 2.21's profiler uses that request's event after freeing it, and may crash.
             adapter.may_profile = environment.place.rank == 0
+        # Otherwise we could not save the random state of tf_keras layers such as Dropout.
         legacy_keras.keep_seeds_in_variables()
         return adapter
 
@@ -149,14 +156,18 @@ class TensorFlowAdapter(FrameworkAdapter):
 
         Raises StateError naming the part and the variable.
         """
+        # ``reapply`` passes the same ``own`` object again, which tells it from a new restore.
         is_first_apply = True
         if self._state_to_reapply is not None:
             _, applied_own = self._state_to_reapply
             is_first_apply = applied_own is not own
         if is_first_apply:
+            # Our Keras callback attaches its own state as "fit". If it came unasked, it first
+            # trains a batch to create all variables, and then calls ``reapply``.
             self.awaits_variables = self.is_unasked and "fit" in own.attached
         # If other fits came before the one that saved this state, the script may still unfreeze
-        # layers or compile again. So a mismatch is no error yet. That fit calls ``reapply``.
+        # layers or compile again. So we only note a mismatch for now. When the script reaches the
+        # interrupted fit, that calls ``reapply``.
         earlier_fits = own.attached.get("fit", {}).get("past")
         may_defer_errors = earlier_fits and (is_first_apply or self.is_unasked)
         # Read all arrays now, because ``reapply`` may come after the snapshot is gone.
@@ -224,6 +235,7 @@ class TensorFlowAdapter(FrameworkAdapter):
         """
         structures: dict[str, dict[str, Any]] = {}
         for name, part in parts.items():
+            # An unbuilt model of tf_keras may refuse to list its variables.
             if _has_variables(part) and not legacy_keras.hides_variables(part):
                 structures[name] = {
                     _get_path(variable): tuple(variable.shape)
@@ -238,7 +250,11 @@ class TensorFlowAdapter(FrameworkAdapter):
         return structures
 
     def choose_samples(self, name: str, part: Any) -> LeafSelector | None:
-        """Choose a few trained variables and a few others, and read their first local replica."""
+        """Choose a few trained variables and a few others, and return a function that lists them.
+
+        KeepStep samples their first local replica around each step, to check that a restart is
+        exact. The ``ReadingKind`` says what a difference proves.
+        """
         if not _has_variables(part):
             return None
         variables = _get_variables_by_path(part)
@@ -300,25 +316,28 @@ class TensorFlowAdapter(FrameworkAdapter):
         """
         optimizer = getattr(part, "optimizer", None)
         if self.awaits_variables:
-            # A later ``reapply`` clears this error.
+            # Restore nothing until a batch has created the variables. ``reapply`` then clears this
+            # error, so it is raised only if no batch ever runs.
             self._deferred_error = StateError(
                 f"restore: this fit ends before its first batch, so {name} cannot be restored. "
                 "Raise its epochs"
             )
             return
-        # Build the optimizer only if the state has variables for it, because a GAN may never use
-        # it.
+        # If the state has more variables than the part, we take them to be the optimizer's. Build
+        # it only then, because a model may never use its optimizer, as in a GAN.
         is_unbuilt = optimizer is not None and not _is_built(optimizer)
         if is_unbuilt and len(state) > len(_get_variables_by_path(part)):
             self._build_optimizer(part, optimizer)
 
         variables = _get_variables_by_path(part)
         if self.is_unasked and variables.keys() != state.keys():
+            # The layers may only have other names now, as when a restart loads the model from a
+            # file.
             state = _match_by_order(part, state)
         unmatched_paths = sorted(variables.keys() ^ state.keys())
         for path, variable in variables.items():
-            # An optimizer's variables only have numbers, which we cannot trust after any
-            # difference.
+            # The paths of an optimizer's variables are only numbers. After any difference, the same
+            # number may mean another variable, so leave the optimizer as it is.
             is_untrusted = unmatched_paths and path.startswith(OPTIMIZER_PREFIX)
             if path in state and not is_untrusted:
                 _assign_variable(name, path, variable, state[path])
@@ -328,6 +347,8 @@ class TensorFlowAdapter(FrameworkAdapter):
         has_all_weights = all(
             path in state or path.startswith(OPTIMIZER_PREFIX) for path in variables
         )
+        # A script that has not asked for KeepStep may go on if its model is complete. The callback
+        # reports ``unrestored`` as a warning.
         if self.is_unasked and has_all_weights:
             self.unrestored.append(f"{name} differs in {unmatched_paths[0]}")
         else:
@@ -471,11 +492,13 @@ def _refuse_unbuilt(name: str, part: Any, parts: Collection[Any]) -> None:
                 "for the model that it trains"
             )
         return
+    # A plain tf.Module does not list the variables of the Keras objects inside it.
     has_unlisted_weights = any(
         isinstance(inner, keras.Layer | keras.Variable) for inner in _find_unlisted_objects(part)
     )
     if has_unlisted_weights and (optimizer := _optimizer_of(part)) is not None:
         # We cannot build this part's optimizer, because we cannot know the order of its variables.
+        # So pass no parts, which demands that it is built already.
         _refuse_unbuilt(f"{name}.optimizer", optimizer, parts=())
         return
     is_model = hasattr(part, "layers") and _has_variables(part)
@@ -551,6 +574,8 @@ def _stays_equal(path: str, variable: tf.Variable) -> bool:
     """Whether every update of a variable is the same on all replicas: it comes from summed
     gradients, or it is aggregated.
     """
+    # Nothing keeps an undistributed variable equal. The replicas of an ON_READ variable differ, and
+    # are only combined when it is read.
     if (
         not isinstance(variable, tf.distribute.DistributedValues)
         or variable.synchronization == tf.VariableSynchronization.ON_READ
@@ -571,6 +596,8 @@ def _list_model_variables(part: Any) -> list[keras.Variable | tf.Variable]:
         return [part]
     if is_optimizer(part) or legacy_keras.hides_variables(part):
         return []
+    # ``variables`` lacks the random state of tf_keras layers, and the Keras objects inside a plain
+    # tf.Module.
     variables = [
         *part.variables,
         *legacy_keras.list_seed_variables(part),

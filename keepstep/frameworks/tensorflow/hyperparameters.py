@@ -68,6 +68,7 @@ class KerasHyperparameters(PartHyperparameters):
         """
         changes = []
         for name, record in self._records.items():
+            # "number" counts the optimizers that the part has had, one for each ``compile``.
             if name not in old or old[name]["number"] != record["number"]:
                 continue  # the saved state is that of another optimizer
             variables = _find_setting_variables(self._optimizers[name])
@@ -78,6 +79,8 @@ class KerasHyperparameters(PartHyperparameters):
                     and isinstance(change.old, float)
                     and isinstance(change.new, float)
                 ):
+                    # The restore has overwritten this variable. Set the new value, times the factor
+                    # by which training has changed the old one.
                     value = rescale_rate(change.old, change.new, _read_scalar(variables[key]))
                     for replica in replicas_of(variables[key]):
                         replica.assign(value)

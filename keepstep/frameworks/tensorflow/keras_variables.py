@@ -89,7 +89,10 @@ def replicas_of(variable: keras.Variable | tf.Variable) -> Sequence[tf.Variable]
 
 
 def _list_distinct_replicas(variable: keras.Variable | tf.Variable) -> Sequence[tf.Variable]:
-    """Return the variable's replicas if their values may differ, and else only the variable."""
+    """Return the variable's replicas if their values may differ, and else only the variable.
+
+    The replicas of an ON_READ variable differ by design, and are only combined when it is read.
+    """
     inner = unwrap_variable(variable)
     replicas = replicas_of(variable)
     is_undistributed = replicas[0] is variable

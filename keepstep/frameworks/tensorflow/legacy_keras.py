@@ -92,6 +92,7 @@ def call_after_tracing(model: tf_keras.Model, action: Callable[[], None]) -> Non
 
     def first_step(iterator: Any) -> Any:
         undo.close()
+        # This traces the step without running it.
         train.get_concrete_function(iterator)
         action()
         return train(iterator)

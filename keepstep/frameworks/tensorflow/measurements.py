@@ -45,7 +45,12 @@ def gradient_bytes(parts: Collection[Any], optimizer_count: int) -> int | None:
 
 
 def read_trace_events(file: Path) -> Iterator[TraceEvent]:
-    """Yield the steps of a trace, and the operations of the devices that train."""
+    """Yield the steps of a trace, and the operations of the devices that train.
+
+    In a trace, a plane is a device, and a line is one of its threads or streams. An event names its
+    operation by an id in the plane's metadata. On GPUs we take the kernels of all streams. On CPUs
+    we take the host's operations, under the names of their types.
+    """
     from tensorflow.tsl.profiler.protobuf.xplane_pb2 import XSpace
 
     on_cpu = not tf.config.get_visible_devices("GPU")
@@ -86,6 +91,7 @@ def prepare_all_reduce(
 ) -> PreparedAllReduce:
     """Put a float32 vector on this rank's devices, ready to be summed over all ranks."""
     local_device_count = len(strategy.extended.worker_devices)
+    # Each local device gets an equal share, so that together they add ``values`` once.
     copies = strategy.run(lambda: tf.identity(values / local_device_count))
 
     def on_replica(copy: tf.Tensor) -> tuple[tf.Tensor, tf.Tensor]:
@@ -100,7 +106,8 @@ def prepare_all_reduce(
 
     def run() -> tf.Tensor:
         total, first_element = graph(copies)[0]
-        first_element.numpy()  # waits for the GPU
+        # Wait for the GPU by reading one element, because copying all would add to the time.
+        first_element.numpy()
         return total
 
     return PreparedAllReduce(run, np.asarray)

@@ -42,11 +42,13 @@ def join_workers(place: RankPosition) -> tf.distribute.MultiWorkerMirroredStrate
         )
     gpus = tf.config.list_physical_devices("GPU")
     if gpus:
+        # The ranks of a node take its GPUs in turn. With fewer GPUs than ranks, they share.
         own_gpus = gpus[place.local_rank % len(gpus) :: place.local_world_size]
         tf.config.set_visible_devices(own_gpus, "GPU")
     context.context().configure_coordination_service(service_type="")  # turns it off
     WORKERS.replace(CollectiveAllReduceExtended, _enable_check_health=False)
-    # By default, gradients go through gRPC even between GPUs. NCCL refuses ranks that share one.
+    # By default, gradients go through gRPC even between GPUs. So ask for NCCL, unless ranks share a
+    # GPU, which NCCL refuses.
     implementations = tf.distribute.experimental.CommunicationImplementation
     options = tf.distribute.experimental.CommunicationOptions(
         implementation=implementations.NCCL
@@ -55,6 +57,7 @@ def join_workers(place: RankPosition) -> tf.distribute.MultiWorkerMirroredStrate
     )
     strategy = tf.distribute.MultiWorkerMirroredStrategy(communication_options=options)
     peers = strategy.cluster_resolver.cluster_spec().job_tasks("worker")
+    # TensorFlow listens on all interfaces. Let it answer only at this rank's address.
     listen_only_at(peers[place.rank])
     for peer in peers:
         wait_for_peer(peer)

@@ -49,6 +49,7 @@ class ParameterServerAdapter(TensorFlowAdapter):
         if "TF_CONFIG" in os.environ:
             tf.config.set_visible_devices([], "GPU")  # only the workers compute
         else:
+            # The script runs outside of a job, so this process plays all three roles.
             addresses = _free_addresses(len(STANDALONE_ROLES))
             os.environ.update(tf_config_variables(addresses, rank=0, roles=STANDALONE_ROLES))
             servers = [_start_server(role, index=0) for role in STANDALONE_ROLES if role != "chief"]
@@ -57,6 +58,7 @@ class ParameterServerAdapter(TensorFlowAdapter):
         for peer in (*cluster.job_tasks("worker"), *cluster.job_tasks("ps")):
             wait_for_peer(peer)
         strategy = tf.distribute.ParameterServerStrategy(resolver)
+        # TensorFlow listens on all interfaces. Let it answer only at the chief's address.
         listen_only_at(cluster.task_address("chief", 0))
         refuse_keras_3_fit(strategy)
         return cls(strategy, servers)
@@ -64,6 +66,7 @@ class ParameterServerAdapter(TensorFlowAdapter):
     @classmethod
     def serve(cls, environment: RankConfig) -> object:
         """Start the server of a worker or a parameter server. Only a worker gets GPUs."""
+        # As in ``join``: let a call to a dead peer fail instead of waiting for it.
         os.environ.setdefault("GRPC_FAIL_FAST", "use_caller")
         task = tf.distribute.cluster_resolver.TFConfigClusterResolver()
         require_gpus("TensorFlow", len(tf.config.list_physical_devices("GPU")))

@@ -1,6 +1,10 @@
 """Takes snapshots of a ``fit`` whose script has not added the callback.
 
 An undisturbed run computes what it would without KeepStep.
+
+A *stage* is the training of one model, and may have many fits. Its ``memory`` is a dict that lasts
+as long as the stage. To *abandon* a model, or to *step down*, is to give up its snapshots. Its
+later fits then resume from *backups*, which are Keras's own weight files.
 """
 
 from __future__ import annotations
@@ -74,11 +78,13 @@ def check_state(model: keras.Model) -> None:
     run = keepstep.run._started
     if run is not None and not isinstance(run._session.framework, TensorFlowAdapter):
         raise StateError("this process takes snapshots of another framework")
+    # An abandoned model gets no snapshot, so none can fail.
     if model in _abandoned:
         return
     is_already_saved = run is not None and run._session.stage.parts.get("model") is model
     if is_already_saved:
         return
+    # Do what a snapshot does, only to see whether that raises.
     replicated, rank_local = TensorFlowAdapter("none", None).capture({"model": model})
     flatten_tree((replicated, rank_local.tree()))
 
@@ -92,9 +98,12 @@ def fit_with_snapshots(call: FitCall) -> keras.callbacks.History:
     model = call.model
     adapter = run._session.framework
     assert isinstance(adapter, TensorFlowAdapter)
+    # The script has not called keepstep.start, so take the strategy from its model.
     if isinstance(adapter, _PassiveTensorFlowAdapter):
         adapter.strategy = model.distribute_strategy
         run.strategy = adapter.strategy
+    # The model's part covers only ``model.optimizer``. Further ones, as in a GAN, need parts of
+    # their own.
     main_optimizer = getattr(model, "optimizer", None)
     extra_optimizers = {
         f"model_{name}": value
@@ -102,7 +111,8 @@ def fit_with_snapshots(call: FitCall) -> keras.callbacks.History:
         if is_optimizer(value) and value is not main_optimizer
     }
     callback = _AutomaticKeepStep(run, **extra_optimizers)
-    # Each of the next two steps may abandon the model.
+    # ``_prepare_stage`` abandons the model if that happened before the restart, and ``_count_fit``
+    # does so after too many fits. So check again after each.
     if model not in _abandoned and callback.begins_stage(model):
         _prepare_stage(run, call)
     if model not in _abandoned:
@@ -115,6 +125,8 @@ def fit_with_snapshots(call: FitCall) -> keras.callbacks.History:
             step_down.announce,
         )
     call.arguments["callbacks"] = [*call.callbacks, callback]
+    # The script has not asked for snapshots, so the adapter must accept a model that is not built
+    # yet.
     adapter.is_unasked = True
     try:
         history = callback.run_fit(call)
@@ -122,8 +134,10 @@ def fit_with_snapshots(call: FitCall) -> keras.callbacks.History:
         adapter.is_unasked = False
     if run.should_stop:
         raise SystemExit(0)  # the rest of the script would test or publish a half-trained model
+    # This fit had finished before the restart, so it has trained nothing now.
     if callback.skipped:
         run._session.warn(EventReason.STATE_CHANGED, _SKIPPED, _SKIPPED)
+    # The script may now work for any time without steps, and that must not look like a hang.
     run._session.leave_trainer()
     return history
 
@@ -132,6 +146,7 @@ def _prepare_stage(run: keepstep.run.Run, call: FitCall) -> None:
     """Set up the stage of a new model. Abandon the model if it stepped down before the restart."""
     run._session.end_stage()
     hyperparameters = describe_keras(call.model, call.arguments["batch_size"])
+    # The next restore uses these to find the saved state of this very model.
     run._session.stages.upcoming = hyperparameters
     step_down = StepDownHandler(hyperparameters)
     run._session.stage.memory[_STEP_DOWN] = step_down
@@ -178,12 +193,16 @@ class _AutomaticKeepStep(KeepStep):
         return False  # the guard has caught an error
 
     def on_train_begin(self, logs: Any = None) -> None:
-        if self.model in _abandoned:  # Keras is still going through its old list of callbacks
+        # The restore has just failed and removed this callback, but Keras is still going through
+        # its old list of callbacks.
+        if self.model in _abandoned:
             self._move_to_first_epoch()
             return
         super().on_train_begin(logs)
         self._run._session.reattach_script()  # this fit may continue the stage of the last one
         self._is_first_batch = True
+        # ``_saved`` is the restored state of this fit. If the fit has fewer epochs now, the script
+        # may have subtracted the finished ones, which we skip too.
         epochs = self.params["epochs"]
         if self._saved is not None and self._saved.get("epochs", epochs) > epochs:
             text = _OTHER_LENGTH.format(
@@ -202,6 +221,7 @@ class _AutomaticKeepStep(KeepStep):
         """Add the variables that the first batch created to the state. Warn if any start over."""
         session = self._run._session
         assert isinstance(session.framework, TensorFlowAdapter)
+        # Only now, with all variables, can we tell that the saved state is that of another model.
         session.framework.check_restored()
         session.stage.accept_changes()
         for difference in session.framework.unrestored:

@@ -4,6 +4,12 @@ when the job is stopped.
 A batch counts as finished only after all other callbacks have run, and the last batch of an epoch
 only after validation and every ``on_epoch_end``. A failure before that repeats the batch and
 everything that follows. So KeepStep always runs last, wherever you list it.
+
+A *stage* is the training of one model, with one saved state. It may have several fits. After a
+restart, the script calls all of them again: we *skip* those that had finished, and resume the
+interrupted one. ``Batches`` restores its own position. Any other data needs a *replay*: Keras runs
+its loops again without training, until it reaches the saved position. To *attach* a value to a
+stage is to save it with each snapshot.
 """
 
 from __future__ import annotations
@@ -144,15 +150,23 @@ class KeepStep(legacy_keras.DualKerasCallback):
         return self._all_callbacks[1:-1]
 
     def run_fit(self, call: FitCall) -> keras.callbacks.History:
-        """Return the result of a fit that has this callback."""
+        """Return the result of a fit that has this callback.
+
+        This notes the fit's data and first epoch, and calls Keras. The restore comes later, in
+        ``begin``.
+        """
         self._input = FitInput(call.arguments, legacy_keras.is_layer(call.model))
         initial_epoch = int(call.arguments["initial_epoch"])
         self._position = FitPosition(first_epoch=initial_epoch, epoch=initial_epoch)
         self._first_epoch = None
-        # A replay may have to begin earlier, and Keras cannot go back to epoch 0.
+        # After a restart, the replay may have to begin before ``initial_epoch``. We can move Keras
+        # forward later, but not back to epoch 0. So pass 0, and keep the script's value in
+        # ``_first_epoch``.
         if initial_epoch and self._run._session.environment.restore:
             self._first_epoch = initial_epoch
             call.arguments["initial_epoch"] = 0
+        # In a job with one rank, shuffle arrays by a seed that we save, so that a restart gets the
+        # same order.
         if self._run._session.environment.shm and self._run.world_size == 1:
             self._patches.enter_context(self._input.control_shuffle())
         try:
@@ -160,15 +174,18 @@ class KeepStep(legacy_keras.DualKerasCallback):
         finally:
             self._patches.close()
             self._input = None
+            # ``_move_to_first_epoch`` may have set it, and the next fit must not see it.
             call.model._initial_epoch = None
 
     def fit_without_snapshots(
         self, call: FitCall, obstacle: ProtectionReport
     ) -> keras.callbacks.History:
-        """Run a fit that this callback cannot follow.
+        """Run a fit that this callback cannot follow because of ``obstacle``.
 
-        Raises StateError if a restart would lose a part that the script has named.
+        The fit gets backups instead: Keras's own weight files. Raises StateError if a restart would
+        lose a part that the script has named, here or in ``run.restore``.
         """
+        # ``elastic`` is an option of ``run.restore``, not a part.
         parts = [part for name, part in self._named_parts.items() if name != "elastic"]
         # Backups hold only the model. ``Batches`` can do without, because the epoch positions them.
         are_all_batches = all(isinstance(part, Batches) for part in parts)
@@ -178,7 +195,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
                 f"{obstacle.remedy}"
             )
 
-        def move_to_epoch(epoch: int, logs: Any) -> None:  # no step moves them
+        # ``run.step`` normally advances the ``Batches``, but this fit never calls it.
+        def move_to_epoch(epoch: int, logs: Any) -> None:
             for data in parts:
                 data.load_state_dict(data.state_dict() | {"epoch": epoch, "sample": 0})
 
@@ -201,20 +219,29 @@ class KeepStep(legacy_keras.DualKerasCallback):
             # If the script has called ``run.restore`` itself, the fit belongs to that stage.
             return not session.stage.restored
         if session.stages.is_automatic and model is not session.stage.parts.get("model"):
-            return True  # even for an earlier model, because the number of such stages has a limit
+            # If the script has not asked for snapshots, each change of the model begins a stage,
+            # even a return to an earlier model. That is safe, because the number of such stages has
+            # a limit.
+            return True
+        # A change between the script's callback and the one that KeepStep adds also begins a stage.
         is_new_model = model not in _models_with_stage
         return is_new_model or session.stage.memory[IS_AUTOMATIC] != self.is_automatic
 
     def begin(self) -> None:
-        """Restore the state and find where to resume, before the other callbacks begin."""
+        """Restore the state and find where to resume, before the other callbacks begin.
+
+        Only the first fit of a stage restores the model. Then each fit checks its place in the
+        stage: it is skipped, resumed, or trained from its start.
+        """
         refuse_keras_backend("KeepStep callback")
         self._require_single_steps()
         run = self._run
         is_new_stage = self.begins_stage(self.model)
+        # This is the ``Batches`` behind the fit's dataset, if there is one.
         source = self._input.find_batches() if self._input and not self.is_automatic else None
         if is_new_stage:
             run._session.end_stage()
-            if not self._restore():
+            if not self._restore():  # the automatic callback has given up its snapshots
                 return
             run._session.stage.memory |= {
                 "fits": _StageFits(is_restored_by_callback=True),
@@ -238,6 +265,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
         if saved is not None:
             self._load(saved)
         elif is_new_stage and self._batches is not None:
+            # No state of a fit was saved, but the ``Batches`` may be past its first epoch.
             self._first_epoch = self._batches.epoch or self._first_epoch
 
     def _require_single_steps(self) -> None:
@@ -256,6 +284,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
         """
         session = self._run._session
         self._batches = None
+        # Without a recognized source, assume that the fit reads the first saved ``Batches``.
         for part in session.stage.parts.values():
             if isinstance(part, Batches) and source in (None, part):
                 self._batches = part
@@ -264,13 +293,16 @@ class KeepStep(legacy_keras.DualKerasCallback):
             risk = self._input.find_risk() if self._input else _OWN_LOOP
             if risk:
                 session.warn(EventReason.STATE_NOT_SAVED, risk, risk)
+        # Keras 3 must use one graph for all batch sizes, or a restart could round differently.
         if source is not None and not legacy_keras.is_layer(self.model):
             fetch_in_graph(self.model)
 
     def _load(self, saved: dict[str, Any]) -> None:
-        """Skip or resume this fit, as the saved result of ``_state`` demands.
+        """Skip or resume this fit. ``saved`` is the result of ``_state`` from before the restart.
 
-        Release 0.2 saved no positions and no seed.
+        It describes the interrupted fit. For each earlier fit of the stage, ``past`` has the final
+        state of its callbacks, and ``ends`` has its final position. A fit after the interrupted one
+        starts normally. Release 0.2 saved no positions and no seed.
         """
         fits = _fits_of(self._run)
         fits.seed = saved.get("seed", fits.seed)
@@ -293,6 +325,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
             )
             self._saved = saved
             self._epoch_logs = saved["logs"]
+            # If a callback had stopped the fit early, leave no epoch to train.
             self._first_epoch = self.params["epochs"] if saved["stopped"] else saved["epoch"]
             self._rewind_csv_files(saved["csv"])
 
@@ -323,6 +356,10 @@ class KeepStep(legacy_keras.DualKerasCallback):
                 self._run._session.warn(EventReason.STATE_NOT_SAVED, text, text)
 
     def on_train_begin(self, logs: Any = None) -> None:
+        """Restore the other callbacks, and bring the data and Keras to the saved epoch.
+
+        This runs after the other callbacks' ``on_train_begin``, which may have reset their state.
+        """
         if self._callback_list is None:
             raise StateError(
                 "KeepStep: pass the callback to model.fit(callbacks=[...]). "
@@ -332,6 +369,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
             self._callback_tracker = self._track_callbacks(self._run._session.warn)
         if self._saved is not None:
             self._restore_again(self._saved)
+        # ``Batches`` has restored its own position, but any other data needs a replay.
         if self._input and self._batches is None:
             self._prepare_input(self._input)
         self._move_to_first_epoch()
@@ -340,6 +378,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
         """Bring the data to the start of the saved epoch.
 
         A skipped fit needs that too, because the next one may use its dataset.
+
+        ``replay_from`` is the first epoch that Keras goes through again.
         """
         position = self._position
         epochs = self.params["epochs"]
@@ -349,9 +389,13 @@ class KeepStep(legacy_keras.DualKerasCallback):
         resume_epoch = min(position.epoch, epochs)
         if replay_from < resume_epoch:
             if data.is_arrays and (is_over or not data.spans_epochs):
-                replay_from = resume_epoch - 1  # the epochs before do not affect the order
+                # Here the earlier epochs do not affect the order of the arrays, so replay only the
+                # last finished one.
+                replay_from = resume_epoch - 1
             self._first_epoch = replay_from
             self._replay_epochs(data, replace(position, epoch=resume_epoch), is_over)
+        # The script shuffles arrays without a seed. Use one that the snapshots save, and another
+        # for each fit.
         if data.needs_seed:
             fits = _fits_of(self._run)
             fits.seed = fits.seed or secrets.randbits(48)
@@ -360,6 +404,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
     def _replay_epochs(self, data: FitInput, end: FitPosition, is_over: bool) -> None:
         """Make Keras pass the epochs before ``end`` without training. Then stop if ``is_over``."""
 
+        # The replay calls this when it has reached ``end``.
         def arrive() -> None:
             self._restore_after_replay(self._saved)
             self.model.stop_training = is_over
@@ -432,6 +477,8 @@ class KeepStep(legacy_keras.DualKerasCallback):
         ]
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
+        """Note the new epoch. In the first one after a restart, go on to the saved batch."""
+        # Keras has used the start that ``_move_to_first_epoch`` set.
         self.model._initial_epoch = None
         self._position.epoch = epoch
         self._position.batch = 0
@@ -454,7 +501,9 @@ class KeepStep(legacy_keras.DualKerasCallback):
 
     def _restore_metrics(self, values: list[list[Any]], data: Batches | None) -> None:
         """Give the metrics' variables the values that they had in the middle of the epoch."""
-        # Keras creates some of them only in the first step.
+        # Keras creates some of these variables only in the first step. In tf_keras, assign them
+        # once that step is traced. In Keras 3, create them now from the next batch. Without
+        # ``data``, the replay has already trained a real step.
         if data is not None and len(self._metric_variables()) < len(values):
             if legacy_keras.is_layer(self.model):
                 legacy_keras.call_after_tracing(
@@ -473,6 +522,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
         get_fetch_timer().batch_begins(self.model)
 
     def on_train_batch_end(self, batch: int, logs: dict[str, Any] | None = None) -> None:
+        """Count the batch as a step, unless it ends the epoch. End the fit if the job stops."""
         self._position.batch += 1
         if self.model.stop_training or self._ends_epoch():
             # This batch counts as a step only after the validation, in ``on_epoch_end``.
@@ -482,6 +532,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
                 # Stop before Keras asks for one batch too many. That would draw random numbers, and
                 # after a restart in the middle of an epoch Keras would take the length of the rest
                 # for the length of every epoch.
+                # This true value ends only the epoch: ``reset_stop`` clears it in time.
                 self.model.stop_training = _END_OF_EPOCH
             return
         self._run.step(**self._batch_metrics(logs))
@@ -509,10 +560,14 @@ class KeepStep(legacy_keras.DualKerasCallback):
 
     def on_epoch_end(self, epoch: int, logs: dict[str, Any] | None = None) -> None:
         """Move to the next epoch, and count the last batch of this one as a step."""
-        if self._callback_list.callbacks != self._all_callbacks:  # the job is being stopped
+        # If the job is being stopped, ``on_train_batch_end`` has removed the other callbacks in the
+        # middle of this epoch. The epoch is not over, so only put them back.
+        if self._callback_list.callbacks != self._all_callbacks:
             self._callback_list.callbacks = self._all_callbacks
             return
         position = self._position
+        # Only the end of the data shows its length. With that, a replay can count the batches of an
+        # epoch instead of reading them.
         is_length_unknown = not self.params.get("steps") and self._batches is None
         if is_length_unknown and position.epoch_length is None:
             position.epoch_length = position.batch
@@ -530,7 +585,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
             self.model.stop_training = True
 
     def on_test_begin(self, logs: Any = None) -> None:
-        # Otherwise the last batch has begun the phase, and ``on_epoch_end`` ends it.
+        # After an epoch's last batch, ``on_train_batch_end`` has already begun the phase.
         if self._last_batch_logs is None:
             self._eval_phase.enter_context(self._run.phase("eval"))
 
@@ -540,7 +595,7 @@ class KeepStep(legacy_keras.DualKerasCallback):
             self.model.stop_evaluating = True  # the job is being stopped
 
     def on_test_end(self, logs: Any = None) -> None:
-        # Otherwise the last batch has begun the phase, and ``on_epoch_end`` ends it.
+        # After an epoch's last batch, the phase lasts until ``on_epoch_end``.
         if self._last_batch_logs is None:
             self._eval_phase.close()
 

@@ -3,6 +3,9 @@ or none.
 
 The hook runs in the middle of an import, and Keras may use another backend. So TensorFlow loads
 only when a fit needs it.
+
+An *obstacle* is a report of why a fit gets no snapshots, with the protection that is left.
+*Backups* are Keras's weight files. To *step down* is to announce that the fit has no snapshots.
 """
 
 from __future__ import annotations
@@ -64,8 +67,10 @@ def _fit(
         bound = inspect.signature(fit).bind(model, *args, **options)
     except TypeError:
         bound = None  # Keras reports it
+    # A fit inside a callback of another fit is part of the outer one's step.
     if bound is None or _is_fitting.get():
         return fit(model, *args, **options)
+    # If an installed package calls ``fit``, its frames help to tell its trainings apart.
     note_trainer_caller(package.__name__)
     _is_fitting.set(True)
     try:
@@ -77,7 +82,12 @@ def _fit(
 
 
 def _protect(call: FitCall) -> keras.callbacks.History:
-    """Run the fit with the script's KeepStep callback, with automatic protection, or as it is."""
+    """Run the fit with the script's KeepStep callback, with automatic protection, or as it is.
+
+    The script's own callback wins. Without it, a fit in a job gets the best that is possible: no
+    protection if we cannot add any callback, backups if we cannot take snapshots of this model, and
+    otherwise snapshots.
+    """
     for callback in call.callbacks:
         if isinstance_by_name(callback, "keepstep.integrations.keras.callback.KeepStep"):
             obstacle = _find_model_obstacle(call)
@@ -87,25 +97,29 @@ def _protect(call: FitCall) -> keras.callbacks.History:
 
     is_in_job = bool(os.environ.get("KEEPSTEP_SHM"))
     is_turned_off = os.environ.get(CALLBACKS_VARIABLE) == "0"
+    # The fit is left to the script if that calls ``run.restore`` or ``run.step`` itself.
     if not is_in_job or is_turned_off or is_left_to_script(is_keras=True):
         return call.run()
     with ExitStack() as undo:
         script_backups = call.callbacks_of("BackupAndRestore")
         for callback in script_backups:
             undo.enter_context(FIT.wrap(callback, on_train_begin=tolerate_torn_backup))
+        # Outside the main thread, this reports that the fit is unprotected.
         if step_aside_in_thread():
             return call.run()
         obstacle = _find_process_obstacle(call)
         if obstacle:
-            if script_backups:
+            if script_backups:  # the script's BackupAndRestore still protects the fit
                 obstacle = _backed_up(obstacle.reason, obstacle.remedy)
             step_down(obstacle)
             return call.run()
         obstacle = _find_model_obstacle(call) or _find_state_obstacle(call)
         if obstacle:
             return fit_with_backups(call, obstacle)
+        # Only one process of a rank can have its snapshots. A concurrent training is a rival.
         if not claim_for_trainer(read_environment()):
             return fit_with_backups(call, _backed_up(RIVAL.reason, RIVAL.remedy))
+        # Import it late, because it imports TensorFlow.
         from keepstep.integrations.keras.auto_callback import fit_with_snapshots
 
         return fit_with_snapshots(call)

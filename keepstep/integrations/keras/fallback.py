@@ -64,6 +64,7 @@ def fit_with_backups(
         )
         announce(ProtectionReport(ProtectionLevel.NONE, reason, obstacle.remedy))
         return call.run()
+    # Another process runs the same command, so a restart could mix up their backups.
     if has_twin():
         announce(
             ProtectionReport(
@@ -80,6 +81,7 @@ def _name_fit(call: FitCall) -> str:
 
     It is the same after a restart, unless the script resumes by itself and asks for other epochs.
     """
+    # These are hashes of the command, the calling line, and the values of the loops around it.
     key = find_caller().key
     name = (
         f"{key.command}{key.place}{key.loops}"
@@ -143,11 +145,13 @@ class _FitBackups:
     def fit(self) -> keras.callbacks.History:
         """Train the epochs that are left, and return a history that includes the restored ones."""
         call = self._call
+        # If an earlier fit has resumed at this line of the script, it may have been another trial.
         warn_if_place_resumed()
         self._choose_folder()
         is_finished = self._restore()
         restored_logs = list(self._epoch_logs)
         if is_finished:
+            # Do not call Keras at all. Build the empty history that its ``fit`` would begin with.
             history = call.package.callbacks.History()
             call.model.history = history
             history.set_model(call.model)
@@ -188,8 +192,8 @@ class _FitBackups:
         for backup in self._list_backups():
             with contextlib.suppress(OSError, ValueError, KeyError):  # ``_restore`` reports it
                 progress = json.loads((backup / _PROGRESS).read_text())
-                # A writer begins with its job's ID. A retry is another job, and changes values on
-                # purpose.
+                # ``writer`` is [job id, attempt, generation]. If another job wrote the backup, this
+                # job is its retry, which may change values on purpose.
                 is_retry = progress["writer"][0] != self._writer[0]
                 if is_retry:
                     return []
@@ -220,13 +224,14 @@ class _FitBackups:
                 f"fit: no backup in {self._folder} can be loaded. The log says why. "
                 "To start over, delete that folder"
             )
-        # An earlier start has created the folder below, and ended before its first backup.
+        # Each start creates the folder, at the end of this method. So if it exists without a
+        # backup, an earlier start has ended before its first one.
         if self._folder.exists():
             _warn_started_over(
                 "A fit started over, because it had no backup yet. "
                 "Backups follow only whole epochs, so use shorter ones"
             )
-        with contextlib.suppress(OSError):  # the first backup reports it
+        with contextlib.suppress(OSError):  # the first backup will report the error
             self._folder.mkdir(parents=True, exist_ok=True)
         return False
 
@@ -234,9 +239,13 @@ class _FitBackups:
         """Load one backup, and return whether its fit had finished."""
         call = self._call
         progress = json.loads((backup / _PROGRESS).read_text())
-        if progress["writer"] == self._writer:  # not a restart: the job runs the same command twice
+        # This very start of the job wrote the backup. So this is no restart: the job runs the same
+        # command twice, and the second run must train too.
+        if progress["writer"] == self._writer:
             return False
+        # A later fit at the same line then warns that it may be another trial of a search.
         note_own_resume()
+        # This trains one batch, so that the optimizer has variables to load into.
         call.create_variables()
         call.model.load_weights(str(backup / _WEIGHTS))
         self._epoch_logs = progress["logs"]
@@ -280,6 +289,11 @@ class _FitBackups:
         self._next_backup_at = begun + (time.monotonic() - begun) / TIME_SHARE
 
     def _write(self, is_finished: bool) -> None:
+        """Write a backup into a draft folder, give it the next number, and delete the old ones.
+
+        The files are on disk before the rename, so a crash leaves no numbered folder that is
+        incomplete.
+        """
         draft = self._folder / "draft"
         older = self._list_backups()
         draft.mkdir(parents=True, exist_ok=True)

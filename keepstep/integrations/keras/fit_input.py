@@ -90,6 +90,8 @@ class FitInput:
 
         Raises StateError if the fit would not follow its position.
         """
+        # ``Batches.dataset()`` marks its result with ``keepstep_batches``. The path has the classes
+        # of the datasets that the script has put on top, such as "RepeatDataset".
         sources = (
             (dataset.keepstep_batches, path)
             for dataset, path in self._datasets
@@ -108,7 +110,11 @@ class FitInput:
         return data
 
     def find_risk(self) -> str | None:
-        """Return a warning if a restart may get another order."""
+        """Return a warning if a restart may get another order.
+
+        There are three risks: the data comes from Python code that we cannot inspect, the pipeline
+        does not keep its order, or it is shuffled without a seed.
+        """
         if not self.is_arrays and not self._datasets:
             return _UNKNOWN.format(source=f"a {type(self._x).__name__}")
         # TensorFlow builds ``from_generator`` from these two classes.
@@ -125,6 +131,7 @@ class FitInput:
             final_dataset, _ = self._datasets[0]
             if final_dataset.options().deterministic is False:
                 return _UNORDERED
+        # ``needs_seed`` means that KeepStep seeds the shuffle itself.
         is_random = self._shuffle or any(node.op.startswith(_RANDOM) for node in nodes)
         return _UNSEEDED if is_random and not self._is_seeded and not self.needs_seed else None
 
@@ -134,6 +141,7 @@ class FitInput:
             # A graph includes its inputs, so an opaque consumer has covered this dataset.
             is_covered = any(name.startswith(_OPAQUE) for name in consumers)
             if class_name.startswith(_OPAQUE) and not is_covered:
+                # The graph copies the arrays of these sources, so ``read_nodes`` checks their size.
                 in_memory = [
                     source
                     for source, path in _walk_datasets(dataset)
@@ -142,9 +150,11 @@ class FitInput:
                 yield from read_nodes(dataset, in_memory)
 
     def control_shuffle(self) -> ExitStack:
-        """Make Keras shuffle arrays by ``set_seed`` if the script has no seed. Return the undo.
+        """Make Keras shuffle arrays by our own seed if the script has none. Return the undo.
 
-        A global seed would give each epoch the same order.
+        Keras builds its dataset with one call of ``tf.random.shuffle``. We replace that call with a
+        stateless shuffle, whose seed is a variable that ``set_seed`` fills later. Setting a global
+        seed instead would give each epoch the same order.
         """
         if self._is_seeded or not self.is_arrays or self._shuffle is not True:
             return ExitStack()

@@ -57,6 +57,7 @@ class ReplayCallback(DualKerasCallback):
 
     def _replay_step(self, iterator: Any) -> Any:
         """Stand in for ``train_function``: consume one batch, and return logs for Keras."""
+        # A long replay must not look like a hang.
         PROGRESS.show()
         # Only a real step creates all variables. The restore that follows discards its update.
         if self._creates_variables:
@@ -116,8 +117,14 @@ class EpochReplay(ReplayCallback):
         )
 
     def on_epoch_begin(self, epoch: int, logs: Any = None) -> None:
-        """Decide whether we must read every batch of this epoch."""
+        """Decide whether we must read every batch of this epoch.
+
+        We must if the epoch fills a cache, if only reading shows where it ends, or if the next
+        epoch continues with the same iterator (``spans_epochs``). Otherwise it is enough to count
+        the batches.
+        """
         data = self._data
+        # ``shares_shuffle``: the validation advances a shuffle that the training data uses too.
         order_needs_reading = data.spans_epochs or data.shares_shuffle
         self.has_given_up = order_needs_reading and time.monotonic() > self._deadline
         fills_cache = data.has_cache and epoch == self._position.first_epoch
@@ -129,6 +136,8 @@ class EpochReplay(ReplayCallback):
 
     def _replay_step(self, iterator: Any) -> Any:
         """Stand in for ``train_function``: read a batch only if we must, or else just count it."""
+        # Read the first batch of each new iterator, because the number of started iterators decides
+        # how tf.data shuffles.
         starts_iterator = self._batch == 0 and not self._data.spans_epochs
         if self._reads_all or starts_iterator or self._creates_variables:
             super()._replay_step(iterator)

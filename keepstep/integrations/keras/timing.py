@@ -62,7 +62,11 @@ class FetchTimer:
             self._wait_variable = ResourceVariable(0.0, dtype=tf.float64, trainable=False)
 
     def _fetch(self, get_next: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        """Wrap an iterator's ``get_next``, and time it if it fetches for a training step."""
+        """Wrap an iterator's ``get_next``, and time it if it fetches for a training step.
+
+        An eager fetch is timed with a clock. While Keras builds one of its ``GRAPHS``, the fetch
+        gets timestamps. In any other graph, it stays as it is.
+        """
         fetch = partial(get_next, *args, **options)
         if not self._times_next_fetch or self._training_thread != get_ident():
             return fetch()
@@ -78,6 +82,10 @@ class FetchTimer:
         return batch
 
     def _fetch_between_timestamps(self, fetch: Callable[[], Any]) -> Any:
+        """Add the fetch to the graph, with operations that add its duration to our variable.
+
+        The control dependencies put one timestamp before the fetch, and the other after it.
+        """
         with tf.device("/cpu:0"):
             begun = tf.timestamp()
         with tf.control_dependencies([begun]):
@@ -112,9 +120,10 @@ class FetchTimer:
         enable_determinism()
 
     def batch_ends(self) -> None:
-        """Pass the waits on to the stopwatch.
+        """Pass the time that the graph has waited for data on to the stopwatch.
 
-        What does not fit into this step follows with the next ones.
+        We read the variable only now and then, so it may have grown by the waits of several steps.
+        A step reports at most its own duration, and the rest follows with the next ones.
         """
         self._times_next_fetch = False
         now = perf_counter()

@@ -74,9 +74,11 @@ class StochasticAveragingState(CallbackState):
     """
 
     def save(self) -> dict[str, Any]:
+        """Return the callback's own state, and the gradients that the added epoch still needs."""
         callback_state = self.callback.state_dict()
         scheduler = callback_state["scheduler_state"]
-        if scheduler:  # older versions of torch put a function there
+        # Older versions of torch put a function into the scheduler's state, which we cannot save.
+        if scheduler:
             callback_state["scheduler_state"] = {
                 name: value for name, value in scheduler.items() if not callable(value)
             }
@@ -92,14 +94,15 @@ class StochasticAveragingState(CallbackState):
         return {"own": callback_state, "gradients": gradients}
 
     def load(self, state: dict[str, Any]) -> None:
+        """Load the callback, and repeat the hooks with which it had changed the trainer."""
         callback_state = state["own"]
         added_epoch = self.callback.swa_end + 1
         self.callback.load_state_dict(callback_state)
         if callback_state["scheduler_state"] is not None:
-            # Averaging had begun. Repeating its last epoch start swaps the scheduler, and the
-            # callback averages no epoch twice.
+            # Averaging had begun. Start its last epoch again, which makes the callback put in its
+            # own scheduler. That is safe, because the callback averages no epoch twice.
             self._start_epoch(callback_state["latest_update_epoch"])
-        # If the added epoch is over, repeat its hooks.
+        # If the epoch for batch norm is over, repeat its start and end hooks too.
         if self.trainer.current_epoch > added_epoch > 0:
             self._start_epoch(added_epoch)  # on_train_end undoes this
             callback_class(self.callback, "StochasticWeightAveraging").on_train_epoch_end(

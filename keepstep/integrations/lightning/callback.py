@@ -44,18 +44,25 @@ class KeepStep(*callback_bases()):  # type: ignore[misc]
         self._fallback: CheckpointFit | None = None
 
     def setup(self, trainer: Trainer, module: LightningModule, stage: str) -> None:
-        """Prepare snapshots for this fit. If it cannot have any, let the fallback take over."""
+        """Prepare snapshots for this fit. If it cannot have any, let the fallback take over.
+
+        The fallback resumes from Lightning's own checkpoints. We always create it, because a
+        snapshot may also fail later.
+        """
         if stage != "fit" or not is_in_job():
             return
         self._fit = None
         self._fallback = None
+        # This also removes the patches of an earlier fit, so do it before we may return.
         patches = TrainerPatches(trainer)
         if self._is_left_to_script():
             return
+        # These hashes tell this fit from other trials of a search after a restart.
         hyperparameters = describe_lightning(module, has_callback=not is_added_callback(self))
         fallback = CheckpointFit(trainer, patches, hyperparameters)
         self._fallback = fallback
-        if fallback.refusal:  # it had taken over before the restart
+        # The fit had no snapshots before the restart, so the fallback has already taken over again.
+        if fallback.refusal:
             return
         try:
             if _import_error:

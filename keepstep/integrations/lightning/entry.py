@@ -44,6 +44,7 @@ def _fit_with_callback(
         isinstance(callback, KeepStep) and not is_added_callback(callback)
         for callback in trainer.callbacks
     )
+    # Outside the main thread, we report that the fit is unprotected and add no callback.
     if not has_script_callback and step_aside_in_thread():
         trainer.callbacks = [
             callback for callback in trainer.callbacks if not isinstance(callback, KeepStep)
@@ -53,16 +54,19 @@ def _fit_with_callback(
         return fit(trainer, *args, **options)
     # If the module's configure_callbacks returns one too, Lightning replaces ours with it.
     trainer.callbacks = ensure_one_callback(KeepStep, trainer.callbacks)
+    # If an installed package calls ``fit``, its frames help to tell its trainings apart.
     note_trainer_caller(fit.__module__)
     _fitting.append(trainer)
     try:
         result = fit(trainer, *args, **options)
     finally:
         _fitting.clear()
-        if getattr(trainer, "received_sigterm", False):  # Lightning then exits with code 0
+        # After SIGTERM, Lightning exits with code 0. That must not look like a finished job.
+        if getattr(trainer, "received_sigterm", False):
             note_termination()
+    # The script may now work for any time without steps, and that must not look like a hang.
     leave_trainer()
-    # The script knows nothing of KeepStep, so leave its trainer as we found it.
+    # If the script has not called keepstep.start, leave its trainer as we found it.
     if find_script_run() is None:
         remove_patches(trainer)
         trainer.callbacks = [

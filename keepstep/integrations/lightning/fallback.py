@@ -2,7 +2,11 @@
 it.
 
 A folder may hold the checkpoints of other runs, and loggers and Hydra choose a new one at each
-start. So we record what each fit writes.
+start. So we record what each fit writes, in a file that we call the *journal*.
+
+A *refusal* says why a fit gets no snapshots. The fallback then *takes over*. An *obstacle* says why
+even Lightning's checkpoints cannot resume it. A *twin* is another process with the same command,
+whose checkpoints a restart could not tell from ours.
 """
 
 from __future__ import annotations
@@ -77,12 +81,17 @@ class CheckpointFit:
             self._take_over_again()
 
     def _take_over_again(self) -> None:
-        """If this fit had no snapshots before the restart, resume from its newest checkpoint."""
+        """If this fit had no snapshots before the restart, resume from its newest checkpoint.
+
+        There are two cases. If the fit began with snapshots and gave them up, ``earlier`` is the
+        record of that. It then stays without them, unless its last snapshot is all that it has. If
+        the fit never had snapshots, only the journal shows that. Otherwise we leave the fit to the
+        snapshots.
+        """
         written = []
         if not has_twin():
             written = [entry for entry in _read_journal() if entry.fit == self._fit_key]
-        # All ranks follow the records of rank 0. ``earlier`` is set if the fit had begun with
-        # snapshots, and then gave them up.
+        # All ranks must decide alike, so they follow the records of rank 0.
         earlier, written = self._trainer.strategy.broadcast((self.step_down.recall(), written))
         newest = self._find_loadable(written)
         if earlier and self.step_down.repeat(earlier, has_checkpoint=newest is not None):
@@ -93,7 +102,9 @@ class CheckpointFit:
             return
         if newest:
             self._resumed = newest
+            # We have a checkpoint, whatever ``take_over`` has found.
             self._obstacle = None
+            # A later fit at the same line then warns that it may be another trial of a search.
             note_own_resume()
             self._patches.wrap(
                 OWN_RESUME,
@@ -110,9 +121,11 @@ class CheckpointFit:
     def take_over(self, refusal: Unsupported) -> None:
         """Take over the fit: watch Lightning's checkpoints, or note why they cannot serve."""
         self.refusal = refusal
+        # Finders search for a learning rate or a batch size. Their steps must not count.
         for callback in self._trainer.callbacks:
             if any(callback_class(callback, name) for name in FINDERS):
                 self._patches.wrap(SEARCH, callback, on_fit_start=self._run_finder)
+        # A restart could not tell which of several processes wrote a checkpoint.
         if is_worker() or has_twin():
             self._obstacle = AMBIGUOUS, refusal.remedy
             return
@@ -124,6 +137,7 @@ class CheckpointFit:
                 refusal.remedy,
             )
             return
+        # Even with this obstacle, we record any checkpoint that the script writes itself.
         if not any(map(_saves_training, self._trainer.checkpoint_callbacks)):
             self._obstacle = (
                 "The trainer saves no checkpoint to resume from",
@@ -152,7 +166,9 @@ class CheckpointFit:
         step_counter = sys.modules.get("keepstep.frameworks.pytorch.monitoring.step_counter")
         with step_counter.pause_counting() if step_counter else nullcontext():
             search(*args)
-        # The finder's checkpoint has displaced ours, so Lightning would begin at epoch 0.
+        # A finder undoes its search by loading a temporary checkpoint. That second read has
+        # displaced the checkpoint that we resume from, so Lightning would begin at epoch 0. Load
+        # ours again.
         if self._resumed and self._checkpoint_reads > 1:
             self._checkpoint_reads = 0
             self._trainer._checkpoint_connector.restore(self._resumed.path)
@@ -185,13 +201,17 @@ class CheckpointFit:
         *args: Any,
         **options: Any,
     ) -> None:
-        """Wrap Lightning's ``resume_start``: read ``checkpoint``, not the script's ``path``."""
+        """Wrap Lightning's ``resume_start``: read ``checkpoint``, not the script's ``path``.
+
+        Only the first call is for the fit's ``ckpt_path``, so later ones stay as they are.
+        """
         self._checkpoint_reads += 1
-        if self._checkpoint_reads > 1:  # only the first one is the fit's ckpt_path
+        if self._checkpoint_reads > 1:
             read(path, *args, **options)
             return
         for callback in self._trainer.checkpoint_callbacks:
-            # In a new folder, it would forget its best model.
+            # Give each ModelCheckpoint its old folder. In a new one, it would forget its best
+            # model.
             if callback.state_key in checkpoint.folders:
                 callback.dirpath = checkpoint.folders[callback.state_key]
         rewind_logs(self._trainer, checkpoint.logs)
@@ -209,6 +229,9 @@ class CheckpointFit:
     ) -> None:
         """Wrap the strategy's ``save_checkpoint``, and add the checkpoint to the journal."""
         trainer = self._trainer
+        # A fit cannot resume from weights alone, or from a checkpoint written outside of it. We
+        # record such a file too, with an empty ``fit``, because it may overwrite one that could
+        # serve.
         is_resumable = (
             "optimizer_states" in checkpoint
             and trainer.state.fn == "fit"

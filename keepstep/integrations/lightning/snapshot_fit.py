@@ -1,4 +1,12 @@
-"""Takes the snapshots of one call of Lightning's ``Trainer.fit``, and resumes it from them."""
+"""Takes the snapshots of one call of Lightning's ``Trainer.fit``, and resumes it from them.
+
+A *window* is the batches of one optimizer update. ``state["midway"]`` says that the snapshot was
+taken in the middle of an epoch. The *fallback* resumes from Lightning's own checkpoints.
+
+``SOURCES`` says where the restored state comes from. It is *foreign* if it comes from
+``start_from``: anyone may have written it, so we do not trust its paths, and read only from the
+folders that ``SOURCES.allows``.
+"""
 
 from __future__ import annotations
 
@@ -122,6 +130,7 @@ class SnapshotFit(TrainerStage):
             )
 
     def _wrap_loops(self) -> None:
+        """Wrap the methods of Lightning's loops, to follow the training and to mark long phases."""
         trainer = self.trainer
         wrap = partial(self._patches.wrap, FIT_LOOP)
         wrap(
@@ -144,6 +153,7 @@ class SnapshotFit(TrainerStage):
         )
         # Lightning's signal handlers would stop the ranks at different steps.
         wrap(trainer._signal_connector, register_signal_handlers=lambda _: None)
+        # Evaluation and saving may take long without a step, and must not look like a hang.
         wrap(self.epoch_loop.val_loop, run=self.validate)
         for loop in (trainer.validate_loop, trainer.test_loop, trainer.predict_loop):
             wrap(loop, run=partial(self.in_phase, "eval"))
@@ -182,7 +192,12 @@ class SnapshotFit(TrainerStage):
         read(path, *args, **options)
 
     def _can_skip_checkpoint(self, path: Path) -> bool:
-        """Whether the job may have written this checkpoint, and no hook of the script needs it."""
+        """Whether the job may have written this checkpoint, and no hook of the script needs it.
+
+        The job may have written it if it lies in a folder of the checkpoint callbacks or the
+        loggers. The script's own load hooks would not run if we skipped it, so then we skip it only
+        if it is damaged.
+        """
         trainer = self.trainer
         folders = [getattr(callback, "dirpath", None) for callback in trainer.checkpoint_callbacks]
         # A logger's root has the versions from before the restart.
@@ -197,7 +212,6 @@ class SnapshotFit(TrainerStage):
         )
         if not any(path.is_relative_to(Path(folder).resolve()) for folder in folders if folder):
             return False
-        # A torn checkpoint would be of no use to the hook.
         return not (has_script_hook and is_intact(path, trainer.world_size))
 
     def _note_schedulers(self, setup: Callable[[Trainer], None], trainer: Trainer) -> None:
@@ -228,7 +242,8 @@ class SnapshotFit(TrainerStage):
     def _setup_data(self, setup_data: Callable[[], None]) -> None:
         """Let Lightning set up the loaders, but not start them. We start them with each epoch.
 
-        Lightning would do that right after it has loaded their states.
+        Lightning starts them right after ``_load_combined_loader_states``. So from that call until
+        ``setup_data`` returns, we make all loaders yield nothing.
         """
 
         def load_states(load: Callable[[], None]) -> None:
@@ -241,7 +256,9 @@ class SnapshotFit(TrainerStage):
     def _begin_fit(self, begin: Callable[[], None]) -> None:
         """Call the hooks for the start of training, and then restore the saved state."""
         begin()
-        if self._is_left_to_script():  # one of its hooks has called keepstep.start
+        # One of those hooks has called keepstep.start, so the script protects this fit itself.
+        # Remove our wrappers, and only start the loaders that we have held back.
+        if self._is_left_to_script():
             self._patches.close()
             self._patches.wrap(FIT_LOOP, self.epoch_loop, on_run_start=self._start_idle_loaders)
             return
@@ -255,12 +272,16 @@ class SnapshotFit(TrainerStage):
         self.track_attributes(trainer_parts | self._parts)
         self._callback_states = find_callback_states(trainer)
         self._is_saving = True
-        # With ckpt_path, the optimizers have the checkpoint's values instead of the script's, or
-        # we have already chosen the saved state that replaces it.
+        # The optimizers' settings help to find the saved state of this very training. Leave them
+        # out with ckpt_path: then the optimizers have the checkpoint's values instead of the
+        # script's, or we have already chosen the saved state that replaces the checkpoint.
         if not self._has_ckpt_path:
             expect_training(add_lightning_setup(self._hyperparameters, trainer))
         self.restore(self._save_progress, self._load_progress, **trainer_parts, **self._parts)
-        if self._is_saving:  # otherwise the restore has fallen back
+        # If the restore could not save the state, it has called ``fall_back``, which clears the
+        # flag. Otherwise, each snapshot records where the CSV logs end, and a restart cuts them
+        # back to there.
+        if self._is_saving:
             positions = self.run._session.stage.attach(
                 "csv_logs", partial(read_log_positions, trainer)
             )
@@ -287,14 +308,18 @@ class SnapshotFit(TrainerStage):
             return
         session = self.run._session
         trainer = self.trainer
-        session.snapshots.background.before_change()  # averaging may replace the weights
+        # Averaging may replace the weights, so wait for a snapshot that is still reading them.
+        session.snapshots.background.before_change()
         structures_before = list(map(optimizer_structure, trainer.optimizers))
         call_hooks()
         if self._has_callback("BaseFinetuning"):
             structures = list(map(optimizer_structure, trainer.optimizers))
+            # Unfreezing has added parameters to an optimizer. A restart repeats that, so the new
+            # structure is no error.
             if structures_before != structures:
                 session.stage.accept_changes()
 
+        # A hook may have put in a new optimizer or scheduler, which is not among the saved parts.
         must_be_saved = list(trainer.optimizers)
         if not self._has_callback("StochasticWeightAveraging"):  # it saves its own scheduler
             must_be_saved += [config.scheduler for config in trainer.lr_scheduler_configs]
@@ -409,7 +434,8 @@ class SnapshotFit(TrainerStage):
                 value.to(trainer.strategy.root_device) if is_torch_tensor(value) else value
             )
         self._load_restart_rules(state)
-        if not trainer.lr_scheduler_configs:  # see ``_note_schedulers``
+        # StochasticWeightAveraging drops the schedulers if Lightning loads a checkpoint.
+        if not trainer.lr_scheduler_configs:
             trainer.lr_scheduler_configs.extend(self._configured_schedulers)
         for key, callback_state in self._callback_states.items():
             if key in state["callbacks"]:
@@ -418,9 +444,14 @@ class SnapshotFit(TrainerStage):
             self._repeat_epoch_start(state)
         self._resumes_mid_epoch = state["midway"]
         trainer.should_stop = state["stopped"]
+        # Load these last, because the repeated hooks may have changed them.
         self._load_plain_callbacks(state)
 
     def _load_plain_callbacks(self, state: dict[str, Any]) -> None:
+        """Load the callbacks for which ``state_dict`` is enough.
+
+        The state of a ModelCheckpoint names files, and this job may keep those in another folder.
+        """
         for callback in self._plain_callbacks():
             saved = state["callbacks"].get(callback.state_key)
             if not saved:
@@ -437,7 +468,12 @@ class SnapshotFit(TrainerStage):
             callback.load_state_dict(saved)
 
     def _load_restart_rules(self, state: dict[str, Any]) -> None:
-        """Turn off Lightning's rules for resuming, unless they held in the interrupted epoch."""
+        """Turn off Lightning's rules for resuming, unless they held in the interrupted epoch.
+
+        Loading a state sets ``restarting`` in Lightning's loops, which then correct their counters
+        as they would after its own checkpoint. ``on_iteration_done`` clears that flag. It must stay
+        only if the snapshot comes from the first epoch after Lightning had loaded ``ckpt_path``.
+        """
         self.loop.on_iteration_done()
         if state["midway"]:
             was_restarting, self.loop._restart_stage = state["restarting"]
@@ -448,10 +484,13 @@ class SnapshotFit(TrainerStage):
 
     def _repeat_epoch_start(self, state: dict[str, Any]) -> None:
         """Repeat the start hooks of the interrupted epoch: they may set what no snapshot has."""
-        with restrict_pickle(False), ExitStack() as stack:  # hooks read the script's own files
+        # Lift the limit on pickle that guards the restore, because hooks read the script's own
+        # files.
+        with restrict_pickle(False), ExitStack() as stack:
             for callback_state in self._callback_states.values():
                 stack.enter_context(callback_state.repeating_epoch_start())
             self._call_unwrapped_epoch_hooks()
+        # The hooks have counted the start of this epoch a second time.
         self.loop.epoch_progress.load_state_dict(state["epochs"])
         lost_averages = ", ".join(state["averaged"])
         if lost_averages:
@@ -465,7 +504,10 @@ class SnapshotFit(TrainerStage):
     ) -> dict[str, Any]:
         """Bring the files of a ModelCheckpoint to its present folder, and return its new state.
 
-        Lightning would forget the best model if the folder is a new one.
+        Lightning would forget the best model if the folder is a new one. So after a plain restart,
+        the callback gets its old folder back. Otherwise we copy the files, and rewrite the paths in
+        ``saved``. ``relocation`` is true if the job's folders have changed since the snapshot, as
+        in a retry.
         """
         old_folder = str(saved.get("dirpath"))
         can_keep_folder = not SOURCES.is_foreign and not relocation and os.path.isdir(old_folder)
@@ -482,7 +524,9 @@ class SnapshotFit(TrainerStage):
         state |= {"dirpath": callback.dirpath, "best_k_models": best_models}
 
         if state.get("best_model_path") in self._missing_checkpoints:
-            # If others have replaced it, the steps that are about to be repeated write those again.
+            # The best checkpoint is gone. If its folder has other files, Lightning has probably
+            # deleted it for a better one from after the snapshot. Training repeats those steps and
+            # writes the better one again, so that needs no warning.
             may_be_replaced = (
                 SOURCES.allows(old_folder) and os.path.isdir(old_folder) and os.listdir(old_folder)
             )
@@ -504,13 +548,14 @@ class SnapshotFit(TrainerStage):
         """
         is_inside = isinstance(path, str) and path.startswith(f"{old_folder}/")
         is_remote = "://" in f"{old_folder}{callback.dirpath}"
+        # Lightning loads and deletes these paths, so foreign ones must end up inside our folder.
         if SOURCES.is_foreign and path and (is_model or is_inside):
             new_path = _confine_checkpoint(callback, str(path).removeprefix(f"{old_folder}/"))
         elif is_inside and not is_remote:
             new_path = str(callback.dirpath) + path.removeprefix(old_folder)
         else:
             return path
-        # We copy no remote files.
+        # We copy no remote files, so such a file is there only if its path has stayed the same.
         is_there = new_path == path if is_remote else copy_named_file(str(path), new_path)
         if not is_there and self.trainer.is_global_zero:
             self._missing_checkpoints[new_path] = callback

@@ -54,11 +54,13 @@ def next_run_key(*names: object) -> str | None:
     temporary = os.environ.get("TMPDIR")
     if temporary:
         moving_folders += f"|{re.escape(temporary)}"
+    # Describe the run by the command and its names, without times, ids and the node's name.
     words = [
         stable_name(re.sub(moving_folders, "", str(word)), socket.gethostname())
         for word in (*stable_words(read_arguments()), *names)
     ]
     description = repr([os.environ.get("KEEPSTEP_RANK"), *words])
+    # Runs with the same description differ by the order in which they are opened.
     _opened[description] += 1
     digest = hashlib.sha256(f"{description}{_opened[description]}".encode()).hexdigest()
     return f"{job}-{digest[:8]}"

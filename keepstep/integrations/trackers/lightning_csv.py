@@ -102,6 +102,7 @@ def _rewind(writer: ExperimentWriter, source: str, count: int) -> None:
     if files.isfile(path):
         files.rm_file(path)
     _row_counts[writer] = len(rows)
+    # Hand the rows to the writer as pending ones. Without known keys, it writes a new header.
     writer.metrics = rows
     writer.metrics_keys = []
     writer.save()

@@ -94,6 +94,7 @@ def _choose_version(choose: Callable[[TensorBoardLogger], int], logger: TensorBo
     from fsspec.core import url_to_fs  # it comes with Lightning
 
     is_first_rank = os.environ.get("KEEPSTEP_RANK") == "0"
+    # The key names this logger across restarts. It is None outside a job.
     key = next_run_key("lightning", logger.root_dir) if is_first_rank else None
     if not key:
         return choose(logger)

@@ -44,8 +44,10 @@ def _continue_run(init: Callable[..., Any], /, *args: Any, **options: Any) -> An
     added = {} if has_positional_id else _resume_options(options)
     run = init(*args, **options | added)
     if added and is_restart():
+        # A resumed run has its old config, and W&B would refuse a value that differs.
         WANDB_CONFIG.attempt(_unlock_config, run.config)
     if not run.disabled:
+        # Register how to get W&B's last values out before KeepStep ends this rank.
         interval_name = WRITE_INTERVAL if run.offline else UPLOAD_INTERVAL
         FLUSHERS["W&B"] = partial(_wait_for_flush, getattr(run.settings, interval_name, None))
         if is_restart():
@@ -73,7 +75,11 @@ def _wait_for_flush(interval_s: float | None) -> None:
 
 
 def _resume_options(options: dict[str, Any]) -> dict[str, str]:
-    """Return the options that continue the run, except where the user has chosen."""
+    """Return the options that continue the run, except where the user has chosen.
+
+    The id is a key that is the same after a restart. With ``resume="allow"``, W&B continues the run
+    of that id if it exists, and otherwise creates it.
+    """
     settings = options.get("settings")
 
     def user_choice(name: str) -> Any:
@@ -87,8 +93,8 @@ def _resume_options(options: dict[str, Any]) -> dict[str, str]:
     # With any of these, something else decides which run this is.
     if any(map(user_choice, ("resume_from", "fork_from", "sweep_id", "launch"))):
         return {}
-    # Take a key even if the script passes an id. It may do so only after a restart, and its later
-    # runs must keep their keys.
+    # Take a key even if the script passes its own id, because keys are numbered in order. The
+    # script may pass an id only after a restart, and its later runs must still get the same keys.
     key = next_run_key("wandb", *map(options.get, ("project", "group", "job_type", "name")))
     if key is None:
         return {}

@@ -4,6 +4,12 @@ began.
 All other attributes keep the values from the script, so you can change ``patience``, for example,
 before a restart. Whatever training changed in place is restored in place, because the script may
 hold references to it.
+
+An *owner* is an object whose attributes we save. A *watch* remembers the ``value`` that an
+attribute had when training began, and notices changes in place. It is ``dirty`` once the attribute
+must be in every snapshot. A ``FieldsWatch`` has a watch for each attribute of an object. A *node*
+is the saved form of one changed attribute: a dict with a new value, or with one of the keys
+"fields", "in_place", "deleted" and "lost".
 """
 
 from __future__ import annotations
@@ -210,12 +216,15 @@ class AttributeTracker:
         saver = ValueSaver(self._known_objects, self._allowlist)
         state = {}
         for name, watch in self._watches.items():
+            # An owner's own ``state_dict`` may change without any attribute that we watch.
             if name not in self._owners_saved_here and watch.is_untouched():
                 continue
             changes = self._save_owner(name, watch, saver)
             if changes:
                 state[name] = changes
-        # For each model file: does a changed attribute name it?
+        # List the model files that attributes name, such as "best.pt", so that a retry can copy
+        # them to its own folder. The value says whether training has put the name there, or the
+        # owner had it from the start.
         changed_by_path = {
             os.path.abspath(path): path in saver.files
             for path in sorted(saver.files | self._constant_paths)
@@ -256,6 +265,7 @@ class AttributeTracker:
         """
         fields = parent.fields()
         changes = {}
+        # Go through the attributes from the start of training, and those that exist now.
         for key in parent.watches | fields:
             if key not in fields:
                 changes[key] = {"deleted": True}
@@ -266,6 +276,7 @@ class AttributeTracker:
             if type(watch) is ValueWatch and value is watch.value and not watch.dirty:
                 continue
             field_path = f"{path}.{key}"
+            # ``saver.seen`` has the objects saved so far, to which later nodes may refer.
             seen_before = len(saver.seen)
             try:
                 node = self._save_value(watch, value, field_path, saver, unsaved)
@@ -275,13 +286,14 @@ class AttributeTracker:
                     changes[key] = node
             except Exception as error:
                 # The script's objects can be anything, and must not end training.
-                while len(saver.seen) > seen_before:  # nothing may refer to the parts of this value
+                # This value is not saved, so no later node may refer to an object inside it.
+                while len(saver.seen) > seen_before:
                     saver.seen.popitem()
                 changes[key] = {"lost": True}
                 if isinstance(error, DisallowedValueError):
                     text = NOT_ALLOWED.format(path=field_path, what=_describe(error.value))
                     self._warn(EventReason.STATE_NOT_SAVED, field_path, text)
-                elif not _has_only_tools(value):
+                elif not _has_only_tools(value):  # files, loggers and such need no warning
                     culprit = error.value if isinstance(error, UnsavableValueError) else value
                     unsaved[field_path] = culprit
         if changes:
@@ -289,7 +301,12 @@ class AttributeTracker:
         return changes
 
     def _note_setup_flags(self, changes: dict[Any, ValueNode], path: str) -> None:
-        """Add to each lost attribute in ``changes`` the flags that became True when it appeared."""
+        """Add to each lost attribute in ``changes`` the flags that became True when it appeared.
+
+        Such a flag may mean that the lost attribute is set up, as ``is_open`` does for a file. It
+        is saved under "guards", so that a restore can withhold it. A lost attribute keeps the flags
+        from the first snapshot in which it appeared.
+        """
         flags = _find_flags(changes)
         new_flags = flags - self._true_flags.get(path, set())
         self._true_flags[path] = flags
@@ -334,6 +351,7 @@ class AttributeTracker:
 
         # It is still the same object, so look for changes in place.
         if isinstance(watch, FieldsWatch) and watch.by_field:
+            # Another attribute with this object is then saved as a reference to ``path``.
             saver.seen[id(value)] = path, value
             changes = self._save_fields(watch, path, saver, unsaved)
             return {"fields": changes} if changes else None
@@ -351,17 +369,23 @@ class AttributeTracker:
         for name, watch in self._watches.items():
             changes = dict(state.get(name, {}))
             own_state = changes.pop(STATE_DICT_KEY, None)
-            # With Keras, this runs after ``run.restore``, so it needs its own guard.
+            # A checkpoint from outside the project must not unpickle code. ``run.restore`` has the
+            # same guard, but with Keras, this method runs after it.
             with restrict_pickle(SOURCES.is_imported):
                 if own_state is not None and name in self._owners_saved_here:
                     watch.value.load_state_dict(own_state)
+                # Do not reset scalars that the owner's own ``load_state_dict`` may have set.
                 resets_scalars = name not in self._owners_with_state_dict
                 self._restore_fields(watch, changes, name, loader, resets_scalars)
 
     def _copy_model_files(
         self, changed_by_path: dict[str, bool], relocation: FolderRelocation
     ) -> None:
-        """Bring the files that the saved attributes name to this job's folders, or warn."""
+        """Bring the files that the saved attributes name to this job's folders, or warn.
+
+        ``changed_by_path`` says for each file whether training has put its name into an attribute.
+        ``relocation`` is true if the job's folders have changed since the snapshot, as in a retry.
+        """
         for path, changed in changed_by_path.items():
             if not path.endswith(SUFFIXES):  # it could replace the job's code
                 raise StateError(
@@ -369,7 +393,8 @@ class AttributeTracker:
                     "so KeepStep did not write it. Use another one"
                 )
             is_there = copy_named_file(path, relocation.relocate_path(path), replace=changed)
-            # Within a job, the steps that are about to be repeated may have replaced the file.
+            # After a plain restart, a missing file needs no warning if training chose its name.
+            # Steps after the snapshot may have deleted it for a newer one, and those are repeated.
             may_be_replaced = changed and not relocation
             if not is_there and not may_be_replaced:
                 self._warn(EventReason.STATE_NOT_SAVED, path, describe_loss(path))
@@ -388,6 +413,8 @@ class AttributeTracker:
         ``resets_scalars`` sets those back.
         """
         fields = parent.fields()
+        # Do not restore a flag that would claim that a lost attribute is set up. The next snapshot
+        # warns about it, unless the script has set it again by then.
         withheld = _find_flags_to_withhold(changes, fields)
         self._withheld_flags += [(parent, path, flag, lost) for flag, lost in withheld.items()]
         self._true_flags[path] = _find_flags(changes) - withheld.keys()
@@ -409,7 +436,7 @@ class AttributeTracker:
                         set_field(parent.value, key, value)
                 elif isinstance(watch, FieldsWatch):  # it may have scalars to reset
                     self._restore_value(watch, node, field_path, loader, resets_scalars)
-                elif resets_scalars and watch and key in fields:
+                elif resets_scalars and watch and key in fields:  # back to its initial value
                     are_scalars = type(fields[key]) in SCALARS and type(watch.value) in SCALARS
                     if are_scalars and fields[key] is not watch.value:
                         set_field(parent.value, key, watch.value)
@@ -429,18 +456,21 @@ class AttributeTracker:
 
         ``node`` comes from ``_save_value``. Raises LookupError if it does not fit the attribute.
         """
+        # An object that is restored attribute by attribute. An empty node only resets scalars.
         if not node or "fields" in node:
             if not isinstance(watch, FieldsWatch):
                 raise LookupError("it has another type")
             loader.seen[path] = watch.value
             self._restore_fields(watch, node.get("fields", {}), path, loader, resets_scalars)
             return watch.value
+        # An object whose contents are restored as a whole, such as a list or a tensor.
         if "in_place" in node:
             if watch is None or type(watch) is ValueWatch:
                 raise LookupError("it has another type")
             watch.dirty = True
             watch.load(node["in_place"], loader, path)
             return watch.value
+        # Otherwise, training has assigned a new value.
         if watch is not None and type(watch.value) in SCALARS:
             watch.dirty = True  # save it from now on, even if it changes back
         return loader.load(node, path)
@@ -456,7 +486,8 @@ def _find_flags_to_withhold(
 ) -> dict[Any, Any]:
     """Return the flags that could claim that a file or a tracker is set up when it is not.
 
-    Each maps to the lost attribute, which the object's present ``fields`` lack.
+    Each maps to the lost attribute, which the object's present ``fields`` lack. That attribute's
+    node lists under "guards" the flags that became True together with it.
     """
     flags = _find_flags(changes)
     withheld: dict[Any, Any] = {}

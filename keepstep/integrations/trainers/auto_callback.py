@@ -1,4 +1,8 @@
-"""Decides whether KeepStep adds its callback to a trainer, or leaves the training to the script."""
+"""Decides whether KeepStep adds its callback to a trainer, or leaves the training to the script.
+
+A *stage* is one training of a job, from one ``run.restore`` to the next. Either the script begins
+it, or our callback does. To *attach* a value to a stage is to save it with each snapshot.
+"""
 
 from __future__ import annotations
 
@@ -45,25 +49,30 @@ def find_script_run() -> Any:
 def is_left_to_script(is_keras: bool = False) -> bool:
     """Return whether the script itself makes KeepStep's calls around the coming training.
 
-    Then add no callback. This may attach a note to the current stage.
+    If so, the caller must add no callback. That can only be if the script has called
+    ``keepstep.start``, and then the current stage decides. This may attach a note to that stage.
     """
     run = find_script_run()
     if run is None:
         return False
     stage = run._session.stage
+    # A callback that KeepStep added to Keras has begun this stage, and not the script.
     if stage.memory.get(IS_AUTOMATIC):
         return False
-    # Keras's fits join the current stage. And keepstep.start alone proves nothing there, because a
-    # script needs it for its strategy.
+    # A script for Keras calls keepstep.start to get its strategy, so that alone proves nothing. The
+    # fit joins the current stage only if the script has restored or stepped in it.
     if is_keras:
         return bool(stage.restored or stage.stepped)
-    if not stage.restored:  # a callback of the script may still restore, or count steps
+    # The script has not restored yet, but one of its own callbacks may still do that, or count
+    # steps. We assume so unless the job names a trainer as its framework.
+    if not stage.restored:
         return run._session.environment.framework not in ("transformers", "lightning")
     is_from_our_callback = "data_position" in stage.parts and "trainer" in stage.parts
     if is_from_our_callback:  # the stage is that of an earlier training
         return False
-    # The script's stage is meant for this trainer if it has no steps yet. Otherwise it may be a
-    # finished loop. But after a restart it has steps in both cases, so its snapshots get a note.
+    # The script has called run.restore. If its stage has no steps yet, it is meant for this
+    # trainer. With steps, it may be a finished loop instead. After a restart it has steps in both
+    # cases. So in the first case, we attach a note that comes back with the snapshot.
     if _HOLDS_TRAINER in stage.attached:
         return True
     held_trainer_before_restart = stage.attach(_HOLDS_TRAINER, lambda: True)

@@ -87,7 +87,11 @@ class StepDownHandler:
             fall_back(*self._abandon(session, error))
 
     def _abandon(self, session: RankSession, error: Exception) -> tuple[str, str]:
-        """End the snapshots because of ``error``, and record why. Return (reason, remedy)."""
+        """End the snapshots because of ``error``, and record why. Return (reason, remedy).
+
+        If the training already has a snapshot, that one stays. The record then names its stage, so
+        that a restart can resume from it or pass over it.
+        """
         cause = (
             str(error).partition("\n")[0]
             if isinstance(error, StateError | PatchMismatch)
@@ -95,6 +99,7 @@ class StepDownHandler:
         )
         reason = f"KeepStep cannot save the trainer's state ({cause})"
         remedy = _suggest_remedy(error)
+        # This is how many steps the last snapshot holds, or 0 without one.
         saved_steps = session.abandon_stage()
         self.has_abandoned = True
         saved_stage = None
@@ -124,6 +129,7 @@ class StepDownHandler:
         with suppress(OSError, ValueError, TypeError):
             if self._record_file:
                 start, fields = json.loads(self._record_file.read_text())
+                # A record from this very start is not from before a restart.
                 return None if start == self._this_start else StepDownRecord(**fields)
         return None
 
@@ -136,6 +142,7 @@ class StepDownHandler:
         if earlier.saved_stage:
             if not has_checkpoint:
                 return False
+            # Resume from the trainer's checkpoint, which is newer than the last snapshot.
             open_stages().skip(StageKey(*earlier.saved_stage))
         self.has_abandoned = True
         return True

@@ -4,6 +4,9 @@ stopping.
 A step is one update of the optimizer. It counts only after all that follows it: callbacks,
 validation and the end of its epoch. A failure before that repeats the step. Neither library has a
 hook at that point, so the callbacks wrap methods of their own trainer.
+
+A *stage* is one training with its own saved state, and its *parts* are the objects in that state.
+To *fall back* is to give up the snapshots, and rely on the trainer's own checkpoints.
 """
 
 from __future__ import annotations
@@ -52,6 +55,7 @@ def has_saved_state(hyperparameters: HyperparameterHashes) -> bool:
     if read_environment().restore is None:
         return False
     run = current_or_start("pytorch")
+    # Begin a new stage. Its count of steps is that of the saved state that matches it, or 0.
     run._session.end_stage()
     expect_training(hyperparameters)
     return run._session.stage.steps > 0
@@ -201,9 +205,10 @@ class TrainerStage:
         self._first_validation = None
 
     def restore(self, save: Callable[[], Any], load: Callable[[Any], None], **parts: Any) -> None:
-        """Restore the trainer's progress with ``load``, then the parts that are not None.
+        """Begin the stage: restore the trainer's progress, then the parts that are not None.
 
-        They overwrite whatever ``load`` changed.
+        ``save`` returns that progress for each snapshot, and ``load`` puts it back. The parts come
+        later, so they overwrite whatever ``load`` changed.
         """
         if "elastic" in parts:
             raise StateError(
@@ -218,17 +223,24 @@ class TrainerStage:
                 data_position=self.data,
                 **parts,
             )
+        # If we have made the trainer skip its own checkpoint, we must have restored a state
+        # instead. Otherwise the training would silently start over.
         skipped = _skipped_checkpoint.pop() if _skipped_checkpoint else None
         if skipped and not self.run.steps:
             raise StateError(_WRONGLY_SKIPPED.format(skipped))
         stage = self.run._session.stage
         if not stage.restored:  # the guard has fallen back
             return
+        # These attributes are saved, so the check for unsaved state must not warn about them.
         stage.saves_attributes_of(self.owners())
+        # The verification of a resume samples the parts. Our own bookkeeping is too slow to read
+        # for that.
         bookkeeping_parts = [
             name for name, part in parts.items() if isinstance(part, AttributeTracker | ModuleModes)
         ]
         stage.unsampled_parts = {"trainer", "data_position", *bookkeeping_parts}
+        # DDP's flag says whether the next forward pass broadcasts the buffers. A validation clears
+        # it, so a restart must get it back too.
         self._ddp = find_ddp_modules(parts).get("model", self._ddp)
         synced_buffers = stage.attach("syncs_buffers", lambda: self._syncs_buffers)
         if synced_buffers is not None:
@@ -239,8 +251,9 @@ class TrainerStage:
         """Count the last update, if there is one. Raise SystemExit if the job is being stopped."""
         if not self.has_uncounted_update:
             return
-        # Validation clears this flag, which would look like an open accumulation window and delay
-        # the snapshot.
+        # Validation clears this flag of DDP. To ``run.step``, that would look like unfinished
+        # gradient accumulation, and delay the snapshot. So set the flag during the step, and put
+        # its real value back afterward.
         self._syncs_buffers = self._ddp.require_forward_param_sync
         self._ddp.require_forward_param_sync = True
         metrics: dict[str, Any] = dict(islice(self._scores.items(), MAX_SCORES))

@@ -1,4 +1,14 @@
-"""Takes the snapshots of one call of ``Trainer.train``, and resumes it from them."""
+"""Takes the snapshots of one call of ``Trainer.train``, and resumes it from them.
+
+The *fallback* resumes from the Trainer's own checkpoints. Its ``obstacle`` says why there are no
+snapshots. The ``TrainerLoop`` follows the Trainer's loop, and calls our stage as its ``listener``.
+That is None once we have fallen back. After a restart, the loop *catches up*: it runs through the
+finished epochs without batches. A *window* is the batches of one update.
+
+``SOURCES`` says where the restored state comes from. It is *foreign* if it comes from
+``start_from``: anyone may have written it, so we do not trust its paths, and read only from the
+folders that ``SOURCES.allows``.
+"""
 
 from __future__ import annotations
 
@@ -104,11 +114,13 @@ def prepare_snapshots(
         return fallback.choose_checkpoint(checkpoint)
     loop = TrainerLoop(trainer, patches, call)
 
+    # Start our stage after the callbacks' ``on_train_begin``. Check the trainer again there, this
+    # time with the attributes that ``train`` has set on it.
     def begin_training(notify: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         loop.note_start()
         control = notify(*args, **options)
         if _find_script_callback(trainer) is None and has_script_restored():
-            # One of the hooks above has called run.restore.
+            # A callback has just called run.restore, so the script protects this training itself.
             return control
         try:
             _check_trainer(trainer, trainer=trainer)
@@ -120,6 +132,8 @@ def prepare_snapshots(
     call.enter_context(LOOP.wrap(trainer.callback_handler, on_train_begin=begin_training))
     if not has_saved_state(fallback.step_down.hyperparameters):
         return fallback.choose_checkpoint(checkpoint)
+    # We have a saved state. It replaces a checkpoint in the output folder, which this job may have
+    # written. The Trainer still loads any other one, and we restore on top of that.
     output_dir = trainer.args.output_dir
     # True stands for the newest checkpoint in the output folder.
     is_in_output_dir = checkpoint is True or (
@@ -127,6 +141,7 @@ def prepare_snapshots(
     )
     if is_in_output_dir and replaces_checkpoint(output_dir, fallback.step_down.hyperparameters):
         return None
+    # Our saved position may lie before the step of that checkpoint.
     loop.start_at_zero()
     return checkpoint
 
@@ -264,12 +279,17 @@ class _TransformersStage(TrainerStage):
     def begin(self) -> None:
         """Restore the state and the loop's position. The first batch comes next."""
         trainer = self.trainer
+        # The loop reads our batches, so nothing prevents snapshots now.
         self._fallback.obstacle = None
+        # The Trainer's own checkpoint may begin in the middle of an epoch. A restore overwrites
+        # this.
         self.data.taken = self._loop.position.batches
         self._until_train_returns.enter_context(isolate_worker_seeds())
         self.restore(self._save_progress, self._load_progress, **self._find_parts(), **self._parts)
         # Release 0.2 saved the count of batches only in the data's position.
         self._loop.position.batches = self._loop.position.batches or self.data.taken
+        # An earlier training of this job may have its best checkpoint in the same folder. Copy that
+        # before we overwrite it, because a restart loads it again.
         follows_other_training = not self._resumed and self.run.job_steps
         if follows_other_training and trainer.args.load_best_model_at_end:
             self.in_phase("save", _set_aside_best, trainer.args.output_dir)
@@ -305,7 +325,8 @@ class _TransformersStage(TrainerStage):
         """
         trainer = self.trainer
         self._has_pending_loss = False
-        # In place of such a loss, the loop would add the average since its last log entry.
+        # The loop replaces a NaN or infinite loss with the average since its last log entry. Do the
+        # same here, or the loop would drop the restored sum along with it.
         if trainer.args.logging_nan_inf_filter and not loss.isfinite():
             loss = self._loss_sum / (
                 1 + trainer.state.global_step - trainer._globalstep_last_logged
@@ -323,10 +344,12 @@ class _TransformersStage(TrainerStage):
         control = self.trainer.control
         if loop.listener is None:
             return method(tr_loss, *args, **options)
+        # No batch has run since the restart, so the loop's sum still lacks the restored one.
         if self._has_pending_loss:
             tr_loss += self._loss_sum  # in place, so that the loop has it too
         self._loss_sum = tr_loss
         self._has_pending_loss = False
+        # Epochs that ended before the restart must not log, evaluate or save again.
         if not loop.is_catching_up:
             may_take_long = control.should_save or control.should_evaluate
             with self.run.phase("save") if may_take_long else nullcontext():
@@ -336,6 +359,7 @@ class _TransformersStage(TrainerStage):
         return None
 
     def _end_epoch(self) -> None:
+        """Move to the next epoch, count the last update, and end the training if it is over."""
         trainer = self.trainer
         loop = self._loop
         if not loop.is_catching_up:
@@ -350,6 +374,7 @@ class _TransformersStage(TrainerStage):
             self._end_training()
 
     def _end_training(self) -> None:
+        """Take the last snapshot, and prepare for what the Trainer does after its loop."""
         self.run._session.save_last_step()  # before the trainer loads its best model
         self._check_best()
         self.trainer.control.should_training_stop = True
@@ -401,7 +426,10 @@ class _TransformersStage(TrainerStage):
         }
 
     def _load_progress(self, saved: dict[str, Any]) -> None:
-        """Bring the Trainer's loop and callbacks to the saved result of ``_save_progress``."""
+        """Bring the Trainer's loop and callbacks to the saved result of ``_save_progress``.
+
+        ``saved["midway"]`` says that the snapshot was taken in the middle of an epoch.
+        """
         trainer = self.trainer
         self._resumed = True
         self._loop.position = LoopPosition(
@@ -418,6 +446,7 @@ class _TransformersStage(TrainerStage):
         vars(trainer).update(_pick_fields(saved["totals"], _TOTALS))
         if trainer.state.best_model_checkpoint is not None:
             self._relocate_best_checkpoint(*saved["folders"])
+        # The loop keeps its sum of losses in a local variable, so we add this one to it later.
         self._loss_sum = saved["loss"].to(trainer.args.device, copy=True)
         self._has_pending_loss = True
         if saved["midway"]:
@@ -436,9 +465,12 @@ class _TransformersStage(TrainerStage):
     def _repeat_epoch_start(self, saved: dict[str, Any]) -> None:
         """Repeat the start hooks of the interrupted epoch: they may set what no snapshot has."""
         trainer = self.trainer
+        # Show the hooks the value that ``state.epoch`` had when they first ran.
         trainer.state.epoch = saved["began_at"]
         self._loop.began_at = saved["began_at"]
-        with restrict_pickle(False):  # hooks read the script's own files
+        # Lift the limit on pickle that guards the restore, because hooks read the script's own
+        # files.
+        with restrict_pickle(False):
             trainer.control = trainer.callback_handler.call_event(
                 "on_epoch_begin", trainer.args, trainer.state, trainer.control
             )
@@ -456,11 +488,13 @@ class _TransformersStage(TrainerStage):
             state.best_model_checkpoint = os.path.join(
                 args.output_dir, f"checkpoint-{state.best_global_step}"
             )
-        # A later training in the same folder leaves such a copy: see ``_set_aside_best``.
+        # If a later training has used the same folder, it has first copied our best checkpoint
+        # aside. Take that copy, because the original may be overwritten.
         copy_aside = _best_copy_path(old_output_dir, best, state.best_metric)
         if SOURCES.allows(copy_aside) and os.path.isdir(copy_aside):
             best = copy_aside
             self._shares_folder = True
+        # If the checkpoint was in the old output folder, it keeps its name in the present one.
         keeps_name = self._shares_folder or not SOURCES.is_foreign
         if keeps_name and os.path.dirname(best) == old_output_dir:
             state.best_model_checkpoint = os.path.join(args.output_dir, os.path.basename(best))
@@ -468,8 +502,9 @@ class _TransformersStage(TrainerStage):
 
         if args.should_save and not _is_best_intact(state):
             self._lost_best = state.best_model_checkpoint
-            # If a later one has replaced it, the steps that are about to be repeated will write
-            # that one again.
+            # If the folder has a checkpoint from after the snapshot, the Trainer has probably
+            # deleted the best one for a better one. Training repeats those steps and writes the
+            # better one again, so that needs no warning.
             may_be_replaced = SOURCES.allows(old_output_dir) and _has_checkpoint_after(
                 old_output_dir, state.global_step
             )

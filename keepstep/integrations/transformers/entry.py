@@ -1,5 +1,8 @@
 """Gives each call of ``Trainer.train`` the best protection that fits: the script's own calls,
 snapshots, or the Trainer's checkpoints.
+
+The *fallback* resumes from the Trainer's checkpoints. Its ``obstacle`` says why there are no
+snapshots. To *step down* is to announce that.
 """
 
 from __future__ import annotations
@@ -65,10 +68,14 @@ def _train(
         isinstance_by_name(callback, "keepstep.transformers.KeepStep")
         for callback in trainer.callback_handler.callbacks
     )
+    # Outside the main thread, we report that the training is unprotected and leave it alone.
     if not has_script_callback and step_aside_in_thread():
         return train(trainer, resume_from_checkpoint, *args, **options)
     with ExitStack() as call:
+        # A ``train`` inside another one is part of the outer one's step, and gets no protection of
+        # its own.
         if _is_new_training():
+            # If an installed package calls ``train``, its frames help to tell its trainings apart.
             note_trainer_caller("transformers")
             _training.append(trainer)
             call.callback(_training.clear)
@@ -77,7 +84,9 @@ def _train(
             )
         result = train(trainer, resume_from_checkpoint, *args, **options)
     if not _training:  # this was the outermost call
+        # The script may now work for any time without steps, and that must not look like a hang.
         leave_trainer()
+        # If the script has not called keepstep.start, leave its trainer as we found it.
         if find_script_run() is None:
             remove_patches(trainer)
     return result
@@ -123,6 +132,8 @@ def _fall_back_at_step(
     """
     control = notify(event, *args, **options)
     if fallback.obstacle and event in _EVENTS_OF_STEPS:
+        # The script's own run.restore protects the training. Without an obstacle, ``take_over``
+        # does nothing.
         if has_script_restored():
             fallback.obstacle = None
         fallback.take_over()

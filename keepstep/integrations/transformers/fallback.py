@@ -3,6 +3,9 @@
 A training leaves its name in each checkpoint that it writes. So a restart takes none that came with
 the code, or from another training. This module must work with any version of transformers, and
 without our callback.
+
+That name is an empty file, the *mark*. A checkpoint is *torn* if a kill has interrupted its write,
+and otherwise *whole*. ``args.should_save`` is true on the ranks that write checkpoints.
 """
 
 from __future__ import annotations
@@ -78,15 +81,18 @@ class TrainerCheckpointFallback:
         marked = [path for path in checkpoints if (path / self._mark).exists()]
         newest = self._find_newest()
         if newest:
-            if args.should_save:  # a finished training makes no step, so it never takes over
+            # Record the output folder for the next restart. ``take_over`` does that too, but only
+            # at a step, and a training that had finished makes none.
+            if args.should_save:
                 self._earlier_folders.record()
             _accept_numbered_cpus()
             note_own_resume()
             print(f"keepstep: The Trainer resumes from its own checkpoint {newest}", flush=True)
             return str(newest)
 
-        # All that this training has written are torn. If the script has picked one of them, or asks
-        # for the newest, take the newest other one.
+        # This training has no whole checkpoint, so all marked ones are torn. If the script has
+        # picked one of them, or asks for the newest with True, take the newest unmarked one
+        # instead.
         wants_torn_checkpoint = marked and (
             wanted is True or (wanted and Path(wanted).resolve() in map(Path.resolve, marked))
         )
@@ -108,12 +114,15 @@ class TrainerCheckpointFallback:
         if not earlier:
             return
         has_checkpoint = self._find_newest() is not None
+        # It stays without snapshots, unless its last snapshot is all that it can resume from.
         if self.step_down.repeat(earlier, has_checkpoint):
             raise Unsupported(earlier.reason, earlier.remedy)
 
     def _find_newest(self) -> Path | None:
         """Return this training's newest checkpoint that is whole on all ranks."""
         args = self._trainer.args
+        # An earlier start may have had another ``output_dir``, such as one with the time in its
+        # name.
         folders = (*map(Path, self._earlier_folders.paths), self._folder)
         marked = [
             path
@@ -137,6 +146,7 @@ class TrainerCheckpointFallback:
         if self.obstacle is None:
             return
         report = self._build_report(*self.obstacle)
+        # Report it only once, although each step calls this.
         self.obstacle = None
         self.step_down.announce(report)
         if self._trainer.args.should_save and not self._is_search:
@@ -177,6 +187,8 @@ class TrainerCheckpointFallback:
         folder = self._current_checkpoint()
         if output_dir is not None and Path(output_dir) == folder:
             folder.mkdir(parents=True, exist_ok=True)
+            # Another training may have written this folder before, and must no longer resume from
+            # it.
             for other_mark in set(folder.glob(f"{_MARK}*")) - {folder / self._mark}:
                 other_mark.unlink(missing_ok=True)
             # If it overwrites a checkpoint, leave the mark to ``_end_save``. Otherwise a mix of
@@ -312,10 +324,12 @@ def accept_own_output(
     """
     initialize(args, *more, **options)
     job_folder = os.environ.get("KEEPSTEP_CHECKPOINT_DIR")
+    # Nothing to do outside a job, if the option is set, or if this version lacks it.
     if not job_folder or getattr(args, "overwrite_output_dir", True):
         return
     folder = Path(args.output_dir).resolve()
-    # Our record would be the file that the script refuses.
+    # We note in the job's folder that ``output_dir`` was empty. If the job's folder is inside
+    # ``output_dir``, that note would itself make the script refuse it.
     if Path(job_folder).resolve().is_relative_to(folder):
         return
     was_empty_record = Path(job_folder, f".was-empty-{_digest(str(args.output_dir))}")

@@ -187,6 +187,7 @@ class TrainerLoop:
         **options: Any,
     ) -> TrainerControl:
         """Wrap ``on_epoch_begin``: hide the epochs that began before the restart from callbacks."""
+        # Either the whole epoch is finished, or the saved position is in its middle.
         began_before_restart = self.is_catching_up or self.position.batches
         if self.listener and self.has_begun and began_before_restart:
             control.should_epoch_stop = False  # as the original does
@@ -195,6 +196,7 @@ class TrainerLoop:
             control = notify(args, state, control, **options)
         if self.listener:
             loader = self._trainer.callback_handler.train_dataloader
+            # If the loader has no length, the Trainer lets an epoch run for up to ``max_steps``.
             self._epoch_length = (
                 len(loader) if has_length(loader) else state.max_steps * self._window_length
             )
@@ -203,14 +205,18 @@ class TrainerLoop:
         return control
 
     def _replace_iterator(self, loader: DataLoader[Any]) -> None:
-        """Give the loop an iterator that starts the loader only at the first batch."""
+        """Give the loop an iterator that starts the loader only at the first batch.
+
+        The loop calls ``iter(loader)`` before we have restored the position. So we patch
+        ``__iter__`` of the loader's class until that one call has come.
+        """
 
         def create_iterator(
             original: Callable[[Any], Iterator[Any]], instance: DataLoader[Any]
         ) -> Iterator[Any]:
             if instance is not loader or not self._is_library_code:
                 return original(instance)
-            self._until_fetch.close()
+            self._until_fetch.close()  # removes this patch
             self._iterator = self._iterate_batches(loader)
             return self._iterator
 
@@ -268,9 +274,12 @@ class TrainerLoop:
     ) -> Any:
         """Wrap ``get_batch_samples``: count the last step, and return (batches, number of items).
 
-        The window is empty until the loop has caught up with the saved position.
+        Until the loop has caught up with the saved position, the window is empty: first for whole
+        epochs, then for the finished windows of the interrupted epoch. After that, it has real
+        batches.
         """
         self._until_fetch.close()
+        # At the first window, this makes the listener restore the state and ``position``.
         self._check_iterator(epoch_iterator)
         if self.listener:
             self.listener.finish_step()
@@ -285,12 +294,15 @@ class TrainerLoop:
         if self._awaits_first_batch and self._loop_position.batches < self.position.batches:
             self._loop_position.batches += self._window_length  # skip one window
             return [], None
-        # In some versions, a loop that resumed from its own checkpoint misjudges its last window.
+        # ``inherited`` is set if the Trainer began this epoch from its own checkpoint. In some
+        # versions, its loop then misjudges the length of the last window.
         if self.position.inherited:
             num_batches = min(self._window_length, self._epoch_length - self.position.batches)
         window = fetch(epoch_iterator, num_batches, *args, **options)
         batches = window[0]
         if batches:
+            # We count a full window for each fetch. If that is off, a subclass has returned another
+            # number of batches, and a restart could not catch up exactly.
             if self._loop_position.batches != self.position.batches:
                 self.listener.warn(
                     "the Trainer's count of windows",
@@ -300,6 +312,7 @@ class TrainerLoop:
             self._awaits_first_batch = False
             self._force_update_if_last()
         elif self._awaits_first_batch and self._is_resumed_epoch:
+            # The snapshot came after the last batch of this epoch, so none is left.
             self._allow_empty_epoch()
         return window
 
@@ -335,7 +348,9 @@ class TrainerLoop:
     def _force_update_if_last(self) -> None:
         """If the next batch is the last of a resumed epoch, make the loop update after it.
 
-        The loop's own count is too low to notice. It then calls on_step_begin, which undoes this.
+        The loop's own count of batches is too low to notice the end. So we set
+        ``gradient_accumulation_steps`` to 1, which makes it update after any batch. The loop then
+        calls ``on_step_begin``, where we put the real value back.
         """
         if self._is_resumed_epoch and self.position.batches + 1 == self._epoch_length:
             self._until_batch.enter_context(
@@ -354,6 +369,7 @@ class TrainerLoop:
         self._until_batch.close()
         if not self.has_begun:  # this loop gets its batches elsewhere
             self.release()
+        # A real step begins with a window. Only our forced update causes a call inside of one.
         is_inside_window = self.position.batches % self._window_length != 0
         if self.listener and self._is_resumed_epoch and is_inside_window:
             return control

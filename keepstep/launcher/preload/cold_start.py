@@ -112,9 +112,13 @@ def _find_variable_set_too_late(
     imported: set[str] = set()
     for kind, name, value, file, line in ImportScan(folders).read_program(program):
         if kind in IMPORTS:
+            # A late import is inside a function, so it may run after the code that follows it. An
+            # import of a framework also loads libraries such as NumPy.
             if kind != "late import":
                 imported |= {name, *_ALSO_IMPORTED_BY.get(name, ())}
             continue
+        # The action sets the variable ``name``. That is harmless if the value stays the same, as
+        # with ``setdefault``, or if libraries need the variable only after their import.
         keeps_value = environment.get(name) == value or (kind == "default" and name in environment)
         if keeps_value or name in READ_LATER:
             continue

@@ -71,6 +71,7 @@ class ImportWatch:
                 members = (f"{name}.{member}" for member in fromlist or ())
                 self._check_variables_at_import({name, package, *members})
             if not (self._reads_by_awaited_library or self._awaited_frameworks):
+                # Nothing is awaited anymore. ``undo`` is set below, and puts the original back.
                 undo.close()
             try:
                 return original(name, *args, **keywords)
@@ -86,13 +87,17 @@ class ImportWatch:
         undo = IMPORT_ORDER.replace(owner, **{attribute: wraps(original)(watched)})
 
     def _check_variables_at_import(self, names: set[str]) -> None:
-        """Report the changed variables that matter to the modules ``names``, if awaited."""
+        """If ``names`` has an awaited module, report the changed variables that it has missed.
+
+        For a library, we know which variables its preload has read. For a framework, we know only
+        the prefixes of their names. Each module is checked only once.
+        """
         libraries = names & self._reads_by_awaited_library.keys()
         reached = libraries or names & self._awaited_frameworks
         if not reached:
             return
-        # Libraries share modules, and only the first preload shows what those read. So the reads
-        # of all awaited libraries count.
+        # Libraries share modules, and a shared module's reads are recorded only for the library
+        # that was preloaded first. So the reads of all awaited libraries count.
         read_by_libraries: set[str] = set()
         if libraries:
             read_by_libraries.update(*self._reads_by_awaited_library.values())

@@ -48,6 +48,7 @@ def apply_launch(config: LauncherConfig) -> str | None:
             "KeepStep starts the ranks in place of deepspeed, and does not read "
             f"{deepspeed_env_file}; move its variables to `env`, and remove it"
         )
+    # The other tools need only the checks above.
     if launch.tool != ACCELERATE:
         return None
     # accelerate starts the GPUs, so ask it in a fork, unless a device has started anyway.
@@ -91,9 +92,11 @@ def _collect_accelerate_variables(launch: LaunchCommand, config: LauncherConfig)
     Raises BadCommand, and whatever accelerate raises.
     """
     tool: Any = import_module("accelerate.commands.launch")
+    # Raise if this version of accelerate lacks a function that we call or replace.
     ACCELERATE_SETTINGS.check(launch=tool)
     args = tool.launch_command_parser().parse_args(launch.words)
     environment_before = dict(os.environ)
+    # Our own parser has chosen the script that the ranks run, so accelerate must agree.
     if args.training_script != launch.script[0]:
         raise BadCommand(
             f"KeepStep cannot tell the options of {ACCELERATE} from the script; "
@@ -102,6 +105,7 @@ def _collect_accelerate_variables(launch: LaunchCommand, config: LauncherConfig)
     # Refuse this node's default config, because another node may have other settings.
     if launch.reads_default_config() and os.path.isfile(tool.default_config_file):
         raise BadCommand(DEFAULT_CONFIG.format(f"the node's {tool.default_config_file}"))
+    # Without a config file, fill in the counts from the job's resources.
     if not args.config_file:
         args.num_machines = config.nodes
         args.num_processes = args.num_processes or config.nodes * (
@@ -117,6 +121,7 @@ def _collect_accelerate_variables(launch: LaunchCommand, config: LauncherConfig)
             f"{ACCELERATE} asks for TPUs or SageMaker, but KeepStep runs ranks on its own nodes; "
             "remove that setting"
         )
+    # accelerate has now merged its config file into ``args``, so check the counts again.
     counts = {"num_machines": str(args.num_machines), "num_processes": str(args.num_processes)}
     try:
         replace(launch, options=counts).check(
@@ -166,6 +171,7 @@ def _check_devices(args: Any, gpus: int) -> None:
             f"{ACCELERATE} picks GPUs, but KeepStep assigns them; "
             "remove gpu_ids and filters, and set resources.gpus_per_node"
         )
+    # KeepStep sets OMP_NUM_THREADS itself, so accelerate's own value would not reach the ranks.
     threads = str(args.num_cpu_threads_per_process)
     if os.environ.get("OMP_NUM_THREADS", threads) != threads:
         raise BadCommand(

@@ -117,6 +117,9 @@ def find_libraries(
     if not actions and (file := _find_installed_main_file(program, preloadable)):
         top_level_imports = [_library_of(program.argv[0])]
         actions = list(ImportScan(folders).read_file(file))
+    # An action is an import, a change of a variable, or something with an unknown effect. A "late"
+    # import is inside a function. The import of a library that patches later imports ends the list,
+    # like a change of a variable.
     for kind, name, value, _, _ in actions:
         if kind in IMPORTS and name not in PATCH_LATER_IMPORTS:
             module = str(value)
@@ -167,6 +170,7 @@ def preload_libraries(
     """
     left_to_ranks: dict[str, str] = {}
     sys.argv = list(program.argv)  # torchtitan, for one, takes its arguments at import
+    # Import one library at a time. Then add what the loaded ones would import on first use.
     for library, group in chain(
         groupby(names, _library_of), groupby(_find_deferred_imports(), _library_of)
     ):
@@ -177,6 +181,8 @@ def preload_libraries(
         load = partial(
             _import_and_check, list(group), program_folders(program, os.environ), secrets
         )
+        # ``load`` returns why forks cannot inherit the library, or None. After a failed trial in a
+        # fork, this process is still clean. After a failure here, it is not.
         if careful and (reason := call_in_fork(load, "it crashes or hangs in the launcher")):
             left_to_ranks[library] = reason
         elif reason := load():
@@ -219,13 +225,15 @@ def _import_and_check(names: list[str], folders: list[str], secrets: Collection[
         started = "a thread"
     if started:
         return f"it starts {started}, {NOT_INHERITED}"
+    # Only ranks get the secrets and variables such as RANK, so an import here has missed them.
     for variable, modules in readers_by_variable:
         if variable in secrets:
             return _SECRET_READ_TEMPLATE.format(min(modules), variable)
         only_ranks_have_it = (
             variable.startswith(RANK_VARIABLE_PREFIXES) and variable not in os.environ
         )
-        uncorrected_readers = modules - RANK_READERS.keys()  # each rank corrects the others
+        # ``set_library_ranks`` corrects the modules of RANK_READERS in each rank.
+        uncorrected_readers = modules - RANK_READERS.keys()
         if only_ranks_have_it and uncorrected_readers:
             return f"{min(uncorrected_readers)} reads {variable} at import, which only ranks have"
     return find_missed_secret(secrets) or find_shadowed_module(folders, sys.modules)

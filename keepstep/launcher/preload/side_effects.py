@@ -76,7 +76,8 @@ def record_environment_reads() -> Iterator[dict[str, set[str]]]:
 
     def keys(environ: Any) -> KeysView[Any]:
         frame = sys._getframe(1)
-        # dict(os.environ) gets the keys and all values in one instruction.
+        # dict(os.environ) gets the keys and all values in one instruction. Remember that
+        # instruction, so that ``recording_getitem`` can tell a copy from a real read.
         copy_sites.add((frame.f_code, frame.f_lasti))
         return KeysView(environ)
 
@@ -108,14 +109,17 @@ def record_environment_reads() -> Iterator[dict[str, set[str]]]:
             readers_by_name[_WHOLE_ARGV] = set()
             return super().__iter__()
 
+    # Put the recorders in place. ``replace`` sets attributes, and undoes that at the end of a
+    # ``with`` block.
     VARIABLE_READS.replace(sys, argv=RecordingArgv(sys.argv))
     argv_reference = weakref.ref(sys.argv)
     try:
         with VARIABLE_READS.replace(environ_class, __getitem__=recording_getitem, keys=keys):
             yield readers_by_name
     finally:
-        sys.argv = sys.argv.copy()  # with the import's changes
-        if argv_reference() is not None:  # a module keeps the list
+        sys.argv = sys.argv.copy()  # a plain list again, with the import's changes
+        # If the recording list is still alive, a module has kept it, and may read any argument.
+        if argv_reference() is not None:
             readers_by_name[_WHOLE_ARGV] = set()
 
 
@@ -135,6 +139,8 @@ def find_path_holders(cwd: str, tmp: str) -> Iterator[tuple[object, list[Any]]]:
     path_objects = [item for item in objects if type(item) is PosixPath]
     # The caller replaces a PosixPath as a whole, so skip the strings inside it.
     skipped_ids = set(map(id, (*path_objects, *gc.get_referents(*path_objects))))
+    # Asking each object for its references would be slow. So look for paths in a whole batch, and
+    # find their holders only if there are any.
     while batch := objects[-_BATCH:]:
         del objects[-_BATCH:]
         path_ids = set()
@@ -150,7 +156,8 @@ def find_path_holders(cwd: str, tmp: str) -> Iterator[tuple[object, list[Any]]]:
                 and id(item) not in queued_container_ids
             ):
                 queued_container_ids.add(id(item))
-                # The collector does not list containers that have only plain values.
+                # The collector does not list containers that have only plain values, so queue them
+                # here.
                 objects.append(item)
         if not path_ids:
             continue

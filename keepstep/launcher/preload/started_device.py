@@ -25,11 +25,15 @@ def find_started_device(vendors: Iterable[GpuVendor] = VENDORS) -> str | None:
 
     Forks can use devices only if it is None.
     """
+    # For some vendors, an open device file shows that the driver has started. For the others, we
+    # ask the driver's library.
     if any(
         _has_open_file(vendor.runtime_file) if vendor.runtime_file else _driver_answers(vendor)
         for vendor in vendors
     ):
         return "the GPU driver"
+    # Then ask each loaded framework. These checks use private names, so each runs through the
+    # ``patch`` that declares them.
     for name, (what, patch, has_started) in _FRAMEWORKS.items():
         # A job's runtime may have any version of its framework.
         with contextlib.suppress(AttributeError):

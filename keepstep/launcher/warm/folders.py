@@ -37,9 +37,11 @@ class RememberedPaths:
     """
 
     def __init__(self, cwd: str, tmp: str) -> None:
+        # Drop the import system's caches for the job's folder, so that their paths need not move.
         for folder in [folder for folder in sys.path_importer_cache if is_below(str(folder), cwd)]:
             del sys.path_importer_cache[folder]
         importlib.invalidate_caches()
+        # The search below sees no frozen objects, and should see no garbage.
         gc.unfreeze()
         gc.collect()
         holders = list(find_path_holders(cwd, tmp))

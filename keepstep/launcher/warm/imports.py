@@ -4,6 +4,10 @@ had imported them.
 An import depends on more than code. It reads and sets variables, remembers the current and the
 temporary folder, sizes thread pools and draws random seeds. We record these in the warm launcher.
 The fork puts them right, or refuses the job.
+
+The "first job" is the one whose libraries were imported. A "base" launcher has only a framework,
+and no first job. A job's "marks" are its KEEPSTEP_ variables, by which a cleanup finds its
+processes in /proc.
 """
 
 from __future__ import annotations
@@ -147,11 +151,14 @@ class WarmImports:
         ]
         with _recording_exports() as self._library_exports:
             self.ready = load_libraries(config, careful)
+        # ``ready.cold`` says why ranks need a new interpreter. ``accept_job`` compares it with
+        # ``find_cold_reason``, so no job could use these imports if the two differ already.
         if self.ready.cold != find_cold_reason(config):
             raise ForkRefusedError(self.ready.cold)
         # Remember the folders that the imports have created, such as a relative TRITON_CACHE_DIR.
         self._made_folders = list(filter(os.path.isdir, possible_new_folders))
         self.read_variables = self.read_variables.union(*VARIABLES_READ_BY_IMPORT.values())
+        # The cache holds the first job's source code, which this process has no more use for.
         parse_import_actions.cache_clear()
 
     def _collect_import_inputs(self, config: LauncherConfig) -> ImportInputs:
@@ -187,6 +194,7 @@ class WarmImports:
             if not any(container is record for record in records)
         ]
         self._add_unobserved_reads()
+        # Stamp each loaded file, so that ``is_outdated`` notices when a package changes.
         native_libraries = _list_native_libraries()
         loaded = {
             getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())
@@ -198,11 +206,15 @@ class WarmImports:
         ]
         # Stamps from an earlier call win, because they describe what was loaded then.
         self._file_stamps = {file: _file_stamp(file) for file in files} | self._file_stamps
+        # If a file has changed during the import, its stamp may not describe what was loaded.
         self._changed_during_import = any(
             stamp and self._import_began_ns <= stamp.modified_ns <= time.time_ns()
             for stamp in self._file_stamps.values()
         )
+        # Only the forks of a base launcher resize their thread pools. With libraries, a job must
+        # have the first job's number of threads.
         self._thread_setters = [] if self.first_job else _thread_setters(native_libraries)
+        # Imports that have loaded or opened a file in the job's folder cannot serve another job.
         open_files = map(os.path.realpath, Path("/proc/self/fd").iterdir())
         self.holds_job_files = any(
             is_below(file, self._paths.cwd) for file in (*files, *open_files)
@@ -213,11 +225,14 @@ class WarmImports:
         if not self.first_job:
             return
         names = self.first_job.environment.keys() - {MARKS_VARIABLE, CONTAINER_VARIABLES}
+        # The tracer variable was set only during the imports. If some dict still has it, a library
+        # has copied the environment, and may read any variable from that copy.
         library_keeps_copy = any(key == _TRACER for _, key, _ in self._paths.places)
         if library_keeps_copy:
             self.read_variables |= names
         if names and (hook_source := _read_own_site_hook()) is not None:
-            # It ran before we could watch. Of our own variables, only those that it names count.
+            # The job's own ``sitecustomize`` ran before we could watch, so assume that it has read
+            # all variables. Of KeepStep's variables, only those that its source names count.
             self.read_variables |= {
                 name for name in names if not name.startswith("KEEPSTEP_") or name in hook_source
             }
@@ -234,6 +249,9 @@ class WarmImports:
         """In a fork, continue as if this job had done the imports.
 
         Raises ForkRefusedError and OSError.
+
+        With only a framework, the job's variables must fit. With libraries, its folder, arguments
+        and imports must fit too.
         """
         self.enter(env, config.cwd)
         if self.first_job is None or self.ready is None:  # only the framework was imported
@@ -241,8 +259,9 @@ class WarmImports:
             if reason:
                 raise ForkRefusedError(reason)
             return
-        # A library that starts a device or a thread does so for every job. Any other reason to
-        # leave one to the ranks may come from the first job's code.
+        # ``left_to_ranks`` has the libraries that were not preloaded, each with its reason. One
+        # that starts a device or a thread (NOT_INHERITED) does so for every job. Any other reason
+        # may come from the first job's code.
         depends_on_job_code = any(
             not reason.endswith(NOT_INHERITED) for reason in self.ready.left_to_ranks.values()
         )
@@ -257,14 +276,19 @@ class WarmImports:
             or not self._paths.is_movable
         ):
             raise ForkRefusedError("the imports depend on the folder of another job")
+        # Variables that the script names in quotes or gets as arguments are meant for the script,
+        # so their values may differ between jobs.
         script_variables = _quoted_names_in_script(config) | find_argument_variables(
             env, self._environment, config.command, self.first_job.command
         )
         self._compare_variables(env, self._environment, script_variables)
         self._compare_inputs(self._collect_import_inputs(config), self.first_job, script_variables)
         self._apply_exports(self._library_exports)
+        # The fork will report ``ready`` to the agent, so its reason for a cold start, or the lack
+        # of one, must hold for this job too.
         if find_cold_reason(config) != self.ready.cold:
             raise ForkRefusedError("the script would notice the imports of another job")
+        # Create the relative folders that the imports have created for the first job.
         for folder in self._made_folders:
             os.makedirs(folder, exist_ok=True)
 
@@ -281,16 +305,20 @@ class WarmImports:
             or job.folder_contents != first.folder_contents
         ):
             raise ForkRefusedError("the job has other imports, secrets or settings files")
+        # Reads of ``sys.argv`` are recorded like variables. ``^`` gives the entries that differ.
         if any(
             name in self.read_variables
             for name, _ in job.arguments.items() ^ first.arguments.items()
         ):
             raise ForkRefusedError("an import has read other arguments")
+        # A variable with the same relative path may lead to other files in this job's folder.
         leads_elsewhere = {
             name for name, _ in job.relative_paths.items() ^ first.relative_paths.items()
         } & self.read_variables
         if leads_elsewhere and os.getcwd() != self._paths.cwd:
             raise ForkRefusedError(f"{min(leads_elsewhere)} has led the imports to other files")
+        # The variables that the framework's import has set now hold this job's paths. Take them
+        # from the job, so that they do not count as a difference.
         exported = {
             name: job.environment[name] for name in self._exports if name in job.environment
         }
@@ -301,6 +329,7 @@ class WarmImports:
         self, job: Mapping[str, str], first: dict[str, str], script_variables: set[str]
     ) -> None:
         """Raise ForkRefusedError if the imports may depend on a variable that differs."""
+        # Paths in the first job's folders have moved to this job's, so translate them to compare.
         if "PYTHONPATH" in first:  # ``sys.path`` has moved too
             first = first | {"PYTHONPATH": self._paths.translate(first["PYTHONPATH"])}
         if first.get("HOME") == self._paths.tmp:  # as in a container
@@ -346,8 +375,9 @@ class WarmImports:
             name, _, value = os.fsdecode(entry).partition("=")
             if name == MARKS_VARIABLE:  # its value is the space that is reserved for the marks
                 ctypes.memmove(address + len(name) + 1, marks.rjust(MARKS_CAPACITY), MARKS_CAPACITY)
+            # Erase a variable that this job lacks, or has with another value.
             elif env.get(name) != value and name not in MAY_DIFFER:
-                # Write a dummy variable, because readers stop at an empty entry.
+                # Write a dummy variable instead of zeros, because readers stop at an empty entry.
                 ctypes.memmove(address, b"_=".ljust(len(entry)), len(entry))
             address += len(entry) + 1
         if marks not in Path("/proc/self/environ").read_bytes():
@@ -358,11 +388,15 @@ class WarmImports:
         if os.environ.get(THREADS) != "1":  # the import ran with one thread
             for name, setter in self._thread_setters:
                 threads = int(os.environ[THREADS])
+                # At its import, OpenBLAS would also use no more threads than there are CPUs.
                 if name in _OPENBLAS:
                     threads = min(threads, len(os.sched_getaffinity(0)))
                 setter(threads)
+        # multiprocessing draws this key at import, and authenticates its connections with it.
         for module in sys.modules.keys() & {"multiprocessing", "multiprocess"}:
             sys.modules[module].current_process().authkey = os.urandom(32)
+        # A framework may name a function that renews what its import has fixed, such as torch's
+        # number of threads. With libraries, all jobs have the same number, so we skip that.
         if self.first_job is None:
             after_fork = FRAMEWORKS[self._framework].after_fork
             if after_fork is not None:

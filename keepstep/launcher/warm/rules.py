@@ -2,6 +2,9 @@
 keeps.
 
 PURE.
+
+A warm launcher is a process that keeps a framework imported, and perhaps the libraries of a "first"
+job. Each job's launcher that is forked from it saves those imports.
 """
 
 from __future__ import annotations
@@ -74,6 +77,7 @@ def find_refusal_reason(
             f"{', '.join(read_at_import[:5])} must be set before the import; "
             "to start faster, move that from the job's `env` to the nodes"
         )
+    # The fork passes this number to the C functions that size the thread pools.
     threads = job.get(THREADS, "")
     is_short_number = threads.isascii() and threads.isdecimal() and len(threads) < 5
     if not is_short_number or int(threads) == 0:
@@ -180,6 +184,8 @@ def choose_launchers_to_end(
     for launcher in running:
         bytes_by_user[launcher.uid] += launcher.resident_bytes
 
+    # A higher value stays first: the user with the least memory, then a launcher that is still
+    # importing, then the one that was used last.
     def priority(launcher: WarmLauncherState) -> tuple[int, bool, float]:
         is_awaited_by_job = launcher.importing_s > 0
         return -bytes_by_user[launcher.uid], is_awaited_by_job, launcher.used_at

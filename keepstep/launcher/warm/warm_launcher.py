@@ -18,6 +18,9 @@ On each connection, the agent sends StartLauncher. It gets LauncherRefused or La
 the launcher's socket, and at last gets LauncherExited. The socket comes late, so that an agent that
 has stopped waiting can give it to another launcher. A fork that stays answers LauncherImporting
 instead.
+
+A warm launcher's "home" is its folder, with its lock, socket and log. ``imports`` records what its
+imports depend on, and adapts them to a job in a fork.
 """
 
 from __future__ import annotations
@@ -116,21 +119,27 @@ def main() -> None:
     home = Path(sys.argv[2])
     framework = framework_of_home(home)
     config = sys.stdin.buffer.read()
+    # The config was our only input, and forks must not inherit its pipe.
     with open(os.devnull) as nothing:
         os.dup2(nothing.fileno(), 0)
-    site_hook_problem = find_preload_problem(framework)  # check now: after a fork, it is hidden
+    # A site hook may have started a GPU, which forks could then not use. Check before we fork into
+    # a daemon, because a GPU driver reports "not started" in a fork.
+    site_hook_problem = find_preload_problem(framework)
     lock_fd, home_in_use_fd = _daemonize_with_lock(home)
     _give_up_if(site_hook_problem, home)
     with contextlib.suppress(OSError):
-        # When memory runs out, it goes before any rank.
+        # When memory runs out, the kernel kills this process before any rank.
         Path("/proc/self/oom_score_adj").write_text("1000")
     reset_signals()
-    gc.disable()
-    imports = WarmImports(framework)
+    gc.disable()  # garbage collection would slow down the imports
+    imports = WarmImports(framework)  # this imports the framework
+    # Check again, because that import may have started a device too.
     _give_up_if(find_preload_problem(framework), home)
     if config:
         _add_libraries(home, imports, initial_environment(), decode_message(config, LauncherConfig))
     else:
+        # A base launcher serves jobs with different GPUs, so its import must not have read which
+        # ones are visible.
         _give_up_if(find_unusable_reason(framework, imports.read_variables), home)
     _serve_jobs(home, imports, lock_fd, home_in_use_fd)
 
@@ -142,10 +151,10 @@ def _serve_jobs(home: Path, imports: WarmImports, lock_fd: int, home_in_use_fd: 
     home for them, it imports them and becomes another warm launcher instead. The descriptors come
     from ``_daemonize_with_lock``.
     """
-    imports.seal(str(home / "tmp"))
-    os.chdir(home / "work")
-    sys.stdout.flush()
-    gc.freeze()
+    imports.seal(str(home / "tmp"))  # records the paths and files that the imports depend on
+    os.chdir(home / "work")  # leave any job's folder, which this process outlives
+    sys.stdout.flush()  # or each fork would print the buffered output again
+    gc.freeze()  # keep the collector from writing to pages that forks share
     agent, outdated = _fork_per_connection(home, imports)
     # From here on, this process serves one job.
     os.close(lock_fd)
@@ -158,7 +167,9 @@ def _serve_jobs(home: Path, imports: WarmImports, lock_fd: int, home_in_use_fd: 
         imports.accept_job(request.env, config)
     if not (request.home and _has_libraries(config)):
         return _fork_launcher(agent, imports, request, home_in_use_fd)
-    # Become the warm launcher of the job's libraries.
+    # Become the warm launcher of the job's libraries, in a new home. The agent is told to send its
+    # request there. We import with the job's variables, but without those that would make this
+    # process end with the job.
     os.close(home_in_use_fd)
     home = Path(request.home)
     make_home(home)
@@ -185,10 +196,13 @@ def _add_libraries(
     try:
         imports.add_libraries(env, config, careful=(home / CAREFUL).exists())
     except UnsafeImportError:
+        # Forks could not inherit one of the imports. This file makes the next start try each
+        # library in a fork first.
         (home / CAREFUL).touch()
         os._exit(0)  # that undoes the import and frees the device
     except ForkRefusedError as reason:
         _give_up_if(str(reason), home)
+    # The keys are all preloaded names. Those without a dot are the libraries.
     write_atomically(
         home / LIBRARIES,
         " ".join(name for name in VARIABLES_READ_BY_IMPORT if "." not in name).encode(),
@@ -201,15 +215,17 @@ def _fork_launcher(
     """Become the job's reaper, and run its launcher in a fork."""
     with _refuse_on_error(agent):
         _redirect_output(Path(request.errors))
+        # Make /proc show the job's variables, by which a cleanup finds the job's processes.
         imports.show_marks(request.env)
     adopt_orphans()
     reaper_pid = os.getpid()
     launcher_pid = os.fork()
     if launcher_pid:
         _reap(agent, launcher_pid)  # never returns
+    # Only the job's launcher gets here. The reaper keeps the warm launcher's home in use.
     os.close(home_in_use_fd)
     os.setsid()
-    imports.renew()
+    imports.renew()  # sizes the thread pools, and draws new random keys
     with agent:
         _send(agent, LauncherForked(os.getpid(), reaper_pid))
         _, fds, _, _ = socket.recv_fds(agent, 1, 1)
@@ -241,14 +257,17 @@ def _daemonize_with_lock(home: Path, agent: socket.socket | None = None) -> tupl
         os._exit(0)
     if agent is not None:
         agent.close()
+    # A cleanup removes a home only if it can lock the folder exclusively.
     home_in_use_fd = os.open(home, os.O_RDONLY)
     fcntl.flock(home_in_use_fd, fcntl.LOCK_SH)
     lock_fd = os.open(home / LOCK, os.O_RDWR | os.O_CREAT, 0o600)
     try:
-        # Forks do not inherit this kind of lock.
+        # Forks do not inherit this kind of lock, so it is free as soon as this process ends.
         fcntl.lockf(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
         os._exit(0)
+    # The socket's name says that a launcher is ready, so remove that of a dead one. Only then let
+    # the parent go on, by closing the pipe.
     (home / SOCKET).unlink(missing_ok=True)
     os.close(wait_end)
     os.close(done_end)
@@ -265,6 +284,7 @@ def _fork_per_connection(home: Path, imports: WarmImports) -> tuple[socket.socke
     Then this process returns in the fork's place: if it exited, a container would end the fork as
     an orphan.
     """
+    # Let the kernel reap the forks, because we never wait for them.
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         with short_socket_path(home) as path:
@@ -278,6 +298,7 @@ def _fork_per_connection(home: Path, imports: WarmImports) -> tuple[socket.socke
             outdated = imports.is_outdated()
             if has_connection:
                 agent, _ = listener.accept()
+                # Imports that hold a job's files serve only once, so then we return without a fork.
                 if is_same_user(agent) and (imports.holds_job_files or os.fork() == 0):
                     os.setsid()
                     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -289,7 +310,8 @@ def _fork_per_connection(home: Path, imports: WarmImports) -> tuple[socket.socke
 def _wait_for_agent(home: Path, listener: socket.socket) -> bool:
     """Return whether an agent has connected within PACKAGE_CHECK_S.
 
-    Remove ``home`` and exit once no raylet that uses this launcher is alive.
+    A raylet is the main process of a Ray node. Remove ``home`` and exit once no raylet that uses
+    this launcher is alive.
     """
     deadline = time.monotonic() + PACKAGE_CHECK_S
     while (left_s := deadline - time.monotonic()) > 0:
@@ -298,6 +320,8 @@ def _wait_for_agent(home: Path, listener: socket.socket) -> bool:
         if raylet is None:
             shutil.rmtree(home, ignore_errors=True)
             os._exit(0)
+        # Watch one living raylet: its pidfd becomes readable when it ends, and we then look for
+        # another. Without pidfds, poll instead.
         try:
             watched = [os.pidfd_open(raylet)]
         except (AttributeError, OSError):

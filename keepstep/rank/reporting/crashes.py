@@ -30,7 +30,9 @@ _PROXY_METHODS = ("__getattr__", "__getitem__", "__len__")
 
 def is_crash(error: BaseException) -> bool:
     """Return whether an exception shows a bug in KeepStep's own code. In doubt, it does not."""
-    if isinstance(error, PatchMismatch):  # its caller should have stepped down
+    # One of our patches does not fit a library's version. Our code should have caught that, and
+    # gone on with less protection.
+    if isinstance(error, PatchMismatch):
         return True
     frames = traceback.extract_tb(error.__traceback__)
     is_raised_in_keepstep = bool(frames) and frames[-1].filename.startswith(_PACKAGE)
@@ -42,5 +44,6 @@ def is_crash(error: BaseException) -> bool:
     is_forwarded = (
         frames[-1].name in _PROXY_METHODS or _FORWARDED_ARGUMENTS.search(line) is not None
     )
+    # A missing top-level package is a problem of the job's environment.
     is_not_installed = isinstance(error, ModuleNotFoundError) and "." not in (error.name or "")
     return not (is_on_purpose or is_forwarded or is_not_installed)

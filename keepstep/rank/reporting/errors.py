@@ -53,10 +53,12 @@ def report_error(error: BaseException, facts: str, environment: Mapping[str, str
         # The script may have caught an exception, and then called sys.exit.
         handled = error.__context__ if isinstance(error, SystemExit) else None
         report = describe_error(handled or error, context["cwd"], mask)
-        # Of those, only a GPU's error says more than the script's exit code.
+        # Report such a caught exception only if it is a GPU fault. Any other says no more than the
+        # script's exit code.
         if handled is not None and find_fault(report.message) is None:
             return
-        # Frameworks have many words for a missing GPU, and most sound like the user's mistake.
+        # Frameworks have many words for a missing GPU, and most sound like the user's mistake. So
+        # after an error before the first step, check the node, and put its problem first.
         if status.first_step_at is None and not isinstance(error, GpusMissing):
             node_problem = find_node_problem()
             if node_problem:
@@ -101,6 +103,7 @@ def describe_error(error: BaseException, cwd: str, mask: SecretMask) -> ErrorRep
         if kind.__module__ in ("builtins", "__main__")
         else f"{kind.__module__}.{kind.__qualname__}"
     )
+    # For a bug in KeepStep, name our own line instead of the user's.
     is_internal = is_crash(error)
     place = _locate_error(error, None if is_internal else cwd)
     return ErrorReport(

@@ -91,6 +91,7 @@ def fingerprint_state(
             if name == "random":  # all values below "random/NAME" share one fingerprint
                 key = FingerprintKey("/".join(path.split("/")[:2]), FingerprintKind.DISCRETE)
             elif key not in builders and len(builders) - keys_before_tree >= MAX_PATHS:
+                # The tree has too many paths, so all further ones share a fingerprint.
                 key = FingerprintKey(f"{name}/*", key.kind)
             add(key, leaf)
     for name, value in metrics.items():
@@ -114,7 +115,8 @@ def _iter_leaves(node: Any, path: str, folders: Sequence[str]) -> Iterator[tuple
         for item in node:
             yield from _iter_leaves(item, f"{path}/*", folders)
     elif isinstance(node, str) and (records := _parse_json_lines(node)):
-        # Such as a trainer's log history, with its times.
+        # Walk into text with JSON records, such as a trainer's log history. The times in it differ
+        # in each run, and must not share a fingerprint with its other values.
         yield from _iter_leaves(records, path, folders)
     else:
         yield path, _strip_folders(node, folders) if isinstance(node, str) else node
@@ -180,6 +182,7 @@ class _FingerprintBuilder:
             is_complex = chunk.dtype.kind == "c"
             real_values = chunk.real + chunk.imag if is_complex else chunk
             values = np.nan_to_num(real_values.astype(np.float64), nan=LARGEST)
+        # Continue in the tables where the previous values have ended.
         start = self._sketched_count % CHUNK
         signs, buckets = (table[start : start + len(values)] for table in _signs_and_buckets())
         self._sketch += np.bincount(buckets, values.clip(-LARGEST, LARGEST) * signs, BUCKETS)
@@ -244,6 +247,7 @@ def parse_fingerprints(log: str, limit: int = MAX_FINGERPRINTS) -> dict[int, Sta
     states: dict[int, StateFingerprints] = {}
     expected_count_by_step: dict[int, int] = {}
     decoder = json.JSONDecoder()
+    # A step may span several lines. Each says how many fingerprints the whole step has.
     for text in log.split(MARK)[1:]:
         try:
             (step, expected_count, rows), _ = decoder.raw_decode(text[:LONGEST_LINE])

@@ -4,6 +4,10 @@ until its agent has stored it.
 Each generation has its own file, which outlives both rank and agent. The rank publishes a step by
 raising WRITTEN after the step's last value, so a kill never leaves half a step. It never overwrites
 values that the agent has not freed, and it never waits.
+
+The file has a header, a table of the metrics' names, and the ring. A value refers to its name by
+its number in that table. WRITTEN and FREED in the header count all values that the rank has
+written, and that the agent has stored.
 """
 
 from __future__ import annotations
@@ -117,6 +121,7 @@ class MetricBuffer:
         with open(self._descriptor, "r+b", closefd=False) as file:
             reserved_bytes = VALUES_AT + (self._reserved_values + GROWTH) * VALUE.size
             os.posix_fallocate(file.fileno(), 0, reserved_bytes)
+            # Map the whole ring once. The file is sparse, so only the reserved part takes memory.
             if not self._reserved_values:
                 file.truncate(VALUES_AT + CAPACITY * VALUE.size)
                 self._memory = mmap.mmap(file.fileno(), 0)

@@ -60,6 +60,7 @@ class MetricPublisher:
 
         Raises ValueError for a value that is not a number, or for too many.
         """
+        # Without an accelerator that runs behind the host, all values are ready now.
         if self._device_queue is None:
             at = unix_time()
             floats = {
@@ -68,6 +69,7 @@ class MetricPublisher:
             }
             self._write(step, at, floats)
             return
+        # ``read_later`` starts to copy a value from the device, and returns None for any other.
         metrics = {
             name: self._device_queue.read_later(value) or _to_float(name, value)
             for name, value in values.items()
@@ -137,6 +139,8 @@ class MetricPublisher:
         nonfinite_names = [name for name, value in metrics.items() if not math.isfinite(value)]
         for name in nonfinite_names:
             self._first_nonfinite.setdefault(name, step)
+        # A report with only finite values ends the series. A series counts once it has
+        # PERSISTENT_REPORTS reports, so we need not remember more of its steps.
         self._nonfinite_steps = (*self._nonfinite_steps, step) if nonfinite_names else ()
         self.nonfinite_since = (
             self._nonfinite_steps[0] if len(self._nonfinite_steps) >= PERSISTENT_REPORTS else 0

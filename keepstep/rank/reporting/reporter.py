@@ -1,4 +1,9 @@
-"""Shows the agent and the user what a rank is doing: its phase, steps, metrics and warnings."""
+"""Shows the agent and the user what a rank is doing: its phase, steps, metrics and warnings.
+
+The agent reads them from the "status page", a small file in shared memory. A rank may run several
+processes in turn, one for each stage (training), and they share that page. A "trial" is a short run
+of a job in a study.
+"""
 
 from __future__ import annotations
 
@@ -81,10 +86,12 @@ class RankReporter:
                 )
                 self.tracer = tracer
                 self._step_times = tracer.step_times
+        # Continue the step times of this rank's earlier process, if there was one.
         STOPWATCH.reset(self.earlier_status.times if self.earlier_status else None)
         PROGRESS.attach(self.status_page)
         if self.status_page:
             self.status_page.attach()
+            # The earlier process has shown that it was done, but now the rank works again.
             if self.earlier_status and self.earlier_status.phase is RankPhase.DONE:
                 self.status_page.phase(RankPhase.START)
 
@@ -96,6 +103,7 @@ class RankReporter:
 
     def restored(self, elastic: bool) -> None:
         """Show the agent that this rank no longer needs the state that it resumed from."""
+        # Only the first stage that gets here reports the restored step.
         if self.status_page and not self._reported_restore:
             self.status_page.restored(
                 self._environment.restore.step if self._environment.restore else 0
@@ -116,6 +124,7 @@ class RankReporter:
         if self.metrics and metrics is not None:
             self.metrics.publish(job_steps, metrics)
         elif self.metrics and self.device_queue:
+            # This step has no metrics, but those of earlier steps may have come from the device.
             self.metrics.publish_arrived()
         self.status_page.times(job_steps, self._step_times())
         self.status_page.finish_step(job_steps, unix_time(), self._phases_s)

@@ -1,6 +1,9 @@
 """Collects the ``TrialFacts`` in rank 0 of a trial, and logs them whenever they change.
 
 No error in here reaches the script.
+
+A trial is a short run of a job in a study. Its facts are the sizes of the gradients, of the global
+batch and of the state.
 """
 
 from __future__ import annotations
@@ -42,8 +45,10 @@ class TrialFactsLogger:
         self._steps_by_sample_count: Counter[int | None] = Counter()
 
     def step_finished(self) -> None:
+        """Measure the gradients after the first step, and the batch in the next COUNTED_STEPS."""
         self._steps += 1
-        if self._steps == 1:  # it fills the prefetchers, so its batches do not count
+        # The first step fills the prefetchers, so we begin to count batches only after it.
+        if self._steps == 1:
             self._measure("gradient_bytes", self._gradient_bytes)
             BATCH_SIZES.attempt(self._hook_batch_sources)
         elif self._steps <= 1 + COUNTED_STEPS:
@@ -100,7 +105,8 @@ class TrialFactsLogger:
         @wraps(fetch)
         def counted(owner: Any) -> Any:
             batch = fetch(owner)
-            if self._steps <= COUNTED_STEPS:  # the hook stays if another one has wrapped it since
+            # We cannot remove this hook if other code has wrapped it since, so check the step too.
+            if self._steps <= COUNTED_STEPS:
                 self._batch_sources.append(source_of(owner))
             return batch
 
@@ -114,7 +120,8 @@ class TrialFactsLogger:
         """
         all_sources = self._batch_sources
         self._batch_sources = []
-        # For a loader of ``Batches``, that object records each batch itself.
+        # A DataLoader over ``Batches`` records each batch twice: for its sampler, and for the
+        # ``Batches``. Drop the sampler's entries.
         batches_sampler = "keepstep.frameworks.pytorch.loaders.batches_loader._BatchSampler"
         sources = [one for one in all_sources if not isinstance_by_name(one, batches_sampler)]
         # If a step has several sources, one may be for validation, so its count is unknown.

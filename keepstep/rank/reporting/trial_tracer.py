@@ -76,6 +76,7 @@ class TrialTracer(StepTracer):
         return STOPWATCH.finish_step()
 
     def step_finished(self) -> None:
+        """Update the facts. Advance our own profile in the first steps, and the agent's later."""
         if self._facts:
             self._facts.step_finished()
         if self._wants_profile and self._finished_steps <= LAST_PROFILED_STEP:
@@ -108,9 +109,11 @@ class TrialTracer(StepTracer):
                 self._trial_profiler.enter_context(
                     self._framework.trace_operations(Path(self._trace_folder.name), self._end_trace)
                 )
+        # ``_trace_folder`` is set only while this rank's profiler runs.
         elif self._trace_folder and self._finished_steps == LAST_PROFILED_STEP:
             self._stop_and_read_profile()
         elif self._trace_folder and self._finished_steps + 1 >= FIRST_PROFILED_STEP:
+            # Mark the next step in the trace. ``step_times`` closes the mark when that step ends.
             self._step_marker.enter_context(self._framework.step_mark())
 
     def _stop_and_read_profile(self) -> None:

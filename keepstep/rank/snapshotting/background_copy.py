@@ -3,6 +3,11 @@
 The first copies are on probation: all values are summed in ``run.step``, and again before the next
 update. That finds a script that regularly changes them in between, however fast the copy was. Once
 we have seen a change, all copies block.
+
+"Steady" tensors are those that only an optimizer's update should change, so a thread can copy them
+until that update. All other arrays are cloned at once. A copy that "blocks" runs inside
+``run.step``. A fork, such as a data loader worker, has no copy thread, so methods check
+``_owner_pid``.
 """
 
 from __future__ import annotations
@@ -82,7 +87,10 @@ class BackgroundCopier:
         """
         if os.getpid() != self._owner_pid:  # a fork has neither the thread nor the gate
             return None
+        # If no update has followed the previous copy, its check is still open.
         self._check_probation(before_update=False)
+        # Block if the user has turned background copies off, if one has had a problem, or if the
+        # state was too small and still has the same layout.
         if (
             self._threshold_bytes is None
             or self.problem
@@ -95,6 +103,7 @@ class BackgroundCopier:
                 sum(tensor.nbytes for tensor in optimizer_tensors.tensors) >= self._threshold_bytes
             )
         self._too_small_at_shape_changes = None if self.is_large else shape_changes
+        # After a background copy has run out of memory, one copy blocks.
         must_block = self._next_copy_blocks
         self._next_copy_blocks = False
         return optimizer_tensors if self.is_large and not must_block else None
@@ -106,11 +115,14 @@ class BackgroundCopier:
 
         Return False if the snapshot must block after all.
         """
+        # Sort the arrays into steady ones and the rest. Reuse the last result if it still fits.
         if not (self._split and self._split.fits(draft.arrays, draft.specs, optimizer_tensors)):
             self._split = SteadySplit(draft.arrays, draft.specs, optimizer_tensors)
         # Too much of the state would have to be copied at once anyway.
         if not self._split.is_mostly_steady:
             return False
+        # The framework's hooks call this object before each change of the steady tensors. Without
+        # them, nothing would make the update wait for the copy.
         self._hooks = self._hooks or self._framework.announce(self)
         if self._hooks is None:
             return False
@@ -121,6 +133,7 @@ class BackgroundCopier:
         try:
             self._thread = self._thread or CopyThread()
             with sys.modules["torch"].no_grad():
+                # The guard reads the tensors now, to notice if they change during the copy.
                 guard = MutationGuard(
                     self._split, draft.arrays, optimizer_tensors, checks_all_values
                 )
@@ -157,10 +170,13 @@ class BackgroundCopier:
         step = flight.draft.header.step
         if flight.changed_path:
             self._note_unexpected_change(flight.changed_path, step)
-        elif isinstance(flight.error, OSError):  # a blocking copy knows what to do without memory
+        elif isinstance(flight.error, OSError):
+            # Shared memory is full. Only the code for a blocking copy handles that.
             self._next_copy_blocks = True
         elif flight.error:
             self.problem = self.problem or FAILED.format(step=step, error=repr(flight.error))
+        # A copy from a device makes the update's stream wait, not the host. ``holds`` has the
+        # events around each such wait.
         if flight.download:
             self._stream_wait_events.extend(flight.download.holds.values())
         # Add up how long streams have waited for copies. A later call counts unfinished waits.
@@ -178,6 +194,7 @@ class BackgroundCopier:
             self._thread.stop()
             if self.flight:
                 self.flight.abandon(PATIENCE_S)
+            # Do not wait for a thread whose device may be stuck in a collective.
             if self.flight is None or self.flight.has_ended:
                 self._thread.join()
         if self._hooks:
@@ -193,6 +210,7 @@ class BackgroundCopier:
         """Make a change of the tensors wait for the running copy, and note its streams."""
         if self._hooks is None or os.getpid() != self._owner_pid:
             return
+        # The next background copy must wait for the streams that change the tensors now.
         if not self.problem:
             self._updating_streams.update(self._current_streams())
         flight = self.flight
@@ -227,7 +245,8 @@ class BackgroundCopier:
             if self.flight:
                 self.flight.join()
             step, guard = on_probation
-            with suppress(RuntimeError):  # then the probation goes on
+            # If the check fails for lack of memory or threads, it does not count.
+            with suppress(RuntimeError):
                 changed_path = guard.find_any_change(self._current_streams())
                 if changed_path:
                     self._note_unexpected_change(changed_path, step)

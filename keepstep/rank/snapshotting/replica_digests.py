@@ -1,6 +1,10 @@
 """Publishes digests of this rank's replica.
 
 ``workers.policy.integrity.replicas`` compares them, so no rank waits for another.
+
+A digest is a hash of the replica. ``shared`` is the replicated state, and ``own`` the rank-local
+one. ``own.has_own_replica`` makes a snapshot hold this rank's whole replica, instead of only its
+share of the node's single copy.
 """
 
 from __future__ import annotations
@@ -89,7 +93,8 @@ class ReplicaDigester:
         if self._has_replica or self._last_digest:
             return
         if self._stage.stepped and self._is_separation_ordered():
-            # The order was meant for an earlier stage, but all checkpoints wait for an answer.
+            # This stage has no replica to compare, so the order was meant for an earlier stage. But
+            # all checkpoints wait until the rank confirms it, so publish an empty digest that does.
             with contextlib.suppress(OSError):
                 step = self._stage.job_steps
                 self._publish_digests(
@@ -111,6 +116,7 @@ class ReplicaDigester:
         snapshot is complete.
         """
         started_at = time.perf_counter()
+        # The agent learns from a digest since which step this rank saves its whole replica.
         announced_from = self._last_digest.separate_from if self._last_digest else None
         is_separation_announced = self.separate_from == announced_from
         if self._has_replica and (may_be_stored or not is_separation_announced):
@@ -133,6 +139,7 @@ class ReplicaDigester:
                 self._digest_and_publish(shared, is_edited=False)
 
     def _digest_and_publish(self, shared: dict[str, Any], is_edited: bool) -> None:
+        # ``leaves`` are the arrays. The skeleton is the rest of the tree, with its plain values.
         skeleton, leaves = flatten_tree(shared)
         if not (leaves and self._shm):
             return
@@ -163,6 +170,8 @@ class ReplicaDigester:
     def _find_occasion(self) -> DigestOccasion:
         """Return in which situation a digest is taken now, which may explain a difference."""
         steps = self._stage.steps
+        # If the ranks do not wait for each other now, as in local SGD, their replicas may differ on
+        # purpose.
         is_early_or_separate = steps <= EARLY_STEPS[-1] or self.separate_from is not None
         if is_early_or_separate and self._framework.ranks_may_drift(self._stage.parts):
             return DigestOccasion.LOCAL_STEPS
@@ -186,6 +195,7 @@ def digest_arrays(leaves: Sequence[tuple[str, Any]]) -> tuple[dict[str, int], in
     Raises StateError for an array that no snapshot can hold.
     """
     nonempty = [(path, array) for path, array in leaves if describe_leaf(path, array).size]
+    # Reduce a tensor on a device to a small fingerprint there, instead of copying it to the host.
     on_devices = {
         index: array
         for index, (_, array) in enumerate(nonempty)
@@ -208,6 +218,7 @@ def _digest_on_host(array: Any) -> int:
     if is_torch_tensor(array):
         if not array.untyped_storage().nbytes():  # a view with an offset still has an address
             raise ValueError(FREED)
+        # Hash the tensor's memory directly if its layout allows that. Otherwise make a dense copy.
         data = host_bytes(array)
         if data:
             return digest_bytes(data)

@@ -4,6 +4,16 @@ With little shared memory, a rank takes fewer snapshots. With too little for one
 
 Each snapshot walks the state again. A cached list of tensors would miss hooks of ``state_dict``,
 and keep memory alive that the script has freed.
+
+- A "slot" is the place for one snapshot in shared memory. A rank has up to three. ``writer.limit``
+  says how many fit, and is 0 once snapshots are off. ``writer.newest`` is the step of the newest
+  complete snapshot.
+- A "flight" is a copy that runs in the background during the next step.
+- The agents protect a large state in "rounds". Their "verdict", ``writer.verdict()``, names the
+  newest step that is safe on all ranks. It is None without rounds.
+- A restart may go back on purpose and repeat steps, to verify the resume against a "sketch":
+  samples of the state before and after a step.
+- A "replica" is this rank's copy of the state that should be equal on all ranks.
 """
 
 from __future__ import annotations
@@ -149,28 +159,34 @@ class StageSnapshotter:
         restore = self._environment.restore
         step = self._stage.job_steps
         assert environment.shm is not None
+        # The writer discards all snapshots that are newer than ``step``. If this stage continues
+        # the restored step, raise ``step`` to the newest one from before the restart.
         if is_resumed and restore and restore.step == step:
             step = restore.newest_step or step
             self._step_before_restart = step
             self._agent_may_hold_old_step = True
         elif restore and step < (restore.newest_step or 0):
-            # A new writer would discard that step, from which the ranks now restart.
+            # A later stage begins, although steps are still to be repeated. A new writer would
+            # discard the snapshot of ``newest_step``. The ranks restart from it after this error.
             raise RepeatUnfinished(
                 f"the script began another stage before it had repeated step {restore.newest_step}"
             )
         self.writer = SnapshotWriter(environment.shm, environment.place, step, environment.neighbor)
 
     def resume(self, restored: RankLocalState) -> None:
-        """Go on with the interval from before the restart.
+        """Go on with the snapshot interval and the replica settings from before the restart.
 
-        Rank 0 confirms it, because ranks may have saved different ones.
+        Rank 0 confirms the interval after the first step, because ranks may have saved different
+        ones.
         """
         self._replica_digester.resume(restored)
         saved_interval = restored.attached.get(INTERVAL)
         if self.interval.auto and saved_interval:
             self.interval.every = saved_interval
             self._first_step_after_resume = self._stage.job_steps + 1
-            self.overdue = True  # the neighbor of a new node has no copy yet
+            # Take the first snapshot at once. If this node is new, the neighbor that keeps a copy
+            # of its state has none yet.
+            self.overdue = True
 
     def agree_on_interval(self) -> None:
         """Keep an automatic interval the same on all ranks. Call it after each step.
@@ -195,9 +211,15 @@ class StageSnapshotter:
                 self._undecided_step = None
 
     def take_if_due(self) -> None:
-        """Take a snapshot if one is due. Call it after each step. Raises NoRoomForSnapshots."""
+        """Take a snapshot if one is due. Call it after each step. Raises NoRoomForSnapshots.
+
+        A step gets a snapshot for a checkpoint (then it is pinned), because the ranks stop after it
+        or after the next step, or because the interval says so. A snapshot that has to wait stays
+        due, in ``overdue`` or ``_pin_overdue``.
+        """
         if self.writer is None:
             return
+        # A cleaner of shared memory has removed slot files. This call creates them again.
         if self.writer.has_removed_slots:
             self.wait_for_copy()
         stage = self._stage
@@ -212,13 +234,15 @@ class StageSnapshotter:
             self.newest_step = step
             self.regular_step = step
             return
+        # Take no snapshot of a repeated step: the kept snapshot is newer.
         if step < self._step_before_restart:
             return
         # Finish a pinned copy now: the coordinator gives up on a pin that is two steps late.
         if flight and (flight.has_ended or flight.draft.header.pinned):
             self.wait_for_copy()
         if not self.background.flight:
-            # ``-step % n`` is the number of steps until the next multiple of n.
+            # A large state gets its third slot only around a checkpoint, so announce one that is
+            # near. ``-step % n`` is the number of steps until the next multiple of n.
             is_checkpoint_near = (
                 checkpoint_every is not None and -step % checkpoint_every <= PIN_LEAD
             )
@@ -227,10 +251,12 @@ class StageSnapshotter:
             )
         is_periodic_checkpoint = checkpoint_every is not None and step % checkpoint_every == 0
         pin = is_periodic_checkpoint or status_page.checkpoint_request == step or self._pin_overdue
-        if step == self._step_before_restart:  # storage has that one
+        if step == self._step_before_restart:  # storage already has a checkpoint of this step
             pin = False
         self.overdue = self.overdue or self.interval.due(step)
         self._pin_overdue = pin and stage.delays_snapshot
+        # A restart from this step would not be exact, as at the end of an epoch. So leave the
+        # snapshot to a later step.
         if stage.delays_snapshot:
             if self._agreement.stop_at == step:
                 self.overdue = True
@@ -238,11 +264,13 @@ class StageSnapshotter:
         verdict = self.writer.verdict()  # None unless the agents protect this state in rounds
         is_stop_step = self._agreement.stop_at == step
         due = self.overdue
+        # In rounds, ranks may skip snapshots. So one stays due until the safe step has caught up.
         if not due and verdict is not None:
             due = is_behind(verdict, step, self.interval.every)
         due = due or self._precedes_stop_step(step, status_page.pause_request)
-        # Ranks that do not wait for each other may be steps apart, and no step would be complete on
-        # all. Then only pinned snapshots help.
+        # In two cases, only pinned snapshots and the last one are taken. Ranks that do not wait for
+        # each other may be steps apart, so no step would be complete on all. And the position in
+        # the data may still be a guess that the next steps settle.
         if due and (self._framework.ranks_may_drift(stage.parts) or stage.feeds.may_clear_up()):
             due = False
         if pin or is_stop_step or due:
@@ -251,11 +279,14 @@ class StageSnapshotter:
     def _take_in_loop(self, pin: bool, is_last: bool) -> None:
         """Take a regular snapshot. Raises NoRoomForSnapshots, unless training may go on."""
         self.overdue = False
+        # Ask before the snapshot, because the agent may free the restored checkpoint at any time.
         has_staged_checkpoint = self._has_staged_checkpoint()
         try:
             self._take_snapshot(pin, is_regular=True, is_last=is_last)
         except NoRoomForSnapshots as error:
-            # Saving each replica was our own choice, which must not end the job.
+            # Training goes on without snapshots in three cases. The job asks for no checkpoints. Or
+            # each rank saves its whole replica, which was our own choice and must not end the job.
+            # Or the script has not asked for snapshots, and has none so far.
             saves_whole_replica = self._replica_digester.separate_from is not None
             is_dispensable = self.is_optional and not self.newest_step
             if self._environment.unprotected or saves_whole_replica or is_dispensable:
@@ -263,7 +294,8 @@ class StageSnapshotter:
                 publish_protection(self._environment, NO_ROOM)
                 return
             self.overdue = True
-            if not has_staged_checkpoint:  # otherwise try again once the agent has freed that
+            # If the restored checkpoint still takes memory, try again at the next step instead.
+            if not has_staged_checkpoint:
                 raise
 
     def _precedes_stop_step(self, step: int, pause_step: int) -> bool:
@@ -271,8 +303,8 @@ class StageSnapshotter:
 
         A resume can then repeat that next step to verify itself.
 
-        This ignores earlier verdicts. They may differ between ranks, which would then overwrite
-        their only common snapshot.
+        We do so even if an earlier resume has passed its verification. Such results may differ
+        between ranks, which would then overwrite their only common snapshot.
         """
         assert self.writer is not None
         has_capacity = self.writer.newest > 0  # an earlier snapshot has fit
@@ -305,13 +337,15 @@ class StageSnapshotter:
         step = self._stage.job_steps
         assert writer is not None
         self.wait_for_copy()
-        # In any other phase, a long wait would count as a hang.
+        # If memory is short, the snapshot from before the restart may be pinned in the slot that we
+        # need. Wait for that slot only in the phase "save": in any other, a long wait would count
+        # as a hang.
         if self._reporter.current_phase is RankPhase.SAVE and not is_final:
             writer.await_slot(self._step_before_restart)
         try:
             self._take_snapshot(pin, is_regular, is_last=True)
-            # ``writer.limit`` is the number of slots that fit into memory, and 0 once snapshots are
-            # off.
+            # Snapshots are on, but this step has found no free slot. For the final state, give up
+            # another snapshot, and try again.
             if is_final and writer.limit and writer.newest < step:
                 writer.force_free_slot()
                 self._take_snapshot(pin, is_regular, is_last=True)
@@ -365,7 +399,9 @@ class StageSnapshotter:
                 # The copy for a checkpoint was dropped, so pin a later step. Scripts like to swap
                 # weights for an evaluation just when a checkpoint is due.
                 self._pin_overdue = True
-            # Tell the automatic interval what the copy has cost.
+            # Tell the automatic interval what the copy has cost. The backlog is the wait for a
+            # device's queued work. The stall is how long training stood still. A "cold" copy had to
+            # reserve memory first, so its time is not typical.
             if flight.download:
                 self.interval.observe_backlog(flight.backlog_s)
             if self.background.is_typical and not flight.draft.cold:
@@ -394,11 +430,14 @@ class StageSnapshotter:
             self._wait_for_held_step(writer)
         if not writer.accepts_snapshot(self._stage.job_steps, pin, is_last):
             return
+        # With a trainer, a rank that cannot save its state abandons the stage, and all must follow.
         if self.steps_down_on_error and self._agreement.abandonment(self._stages.begun_count):
             # Another rank cannot save its state. If this one cannot either, raise our own error.
             self.check_saveable()
             # More snapshots would overwrite the last one that all ranks have.
             raise StateError("the log of another rank says why")
+        # Begin a sketch, with which a restart from this snapshot can verify itself. A last snapshot
+        # has no next step to record, so its sample only checks the weights for NaN.
         if is_last:
             self.verifier.sample_weights()
         else:
@@ -408,6 +447,8 @@ class StageSnapshotter:
                 2 * self.verifier.sample_seconds if self._environment.verifies else 0.0
             )
         started_at = time.perf_counter()
+        # A thread can copy the "steady" tensors, which only an optimizer's update changes. Without
+        # any, the copy blocks.
         optimizer_tensors = (
             None
             if is_last
@@ -418,7 +459,8 @@ class StageSnapshotter:
             return
         if self._reporter.device_queue:
             self._wait_for_device()
-            # A restart from this snapshot never reports these steps again.
+            # Publish the metrics that were still on the device, because a restart from this
+            # snapshot never reports these steps again.
             self._reporter.settle_metrics()
         self.verifier.store_sketches()
         self._save_blocking(pin, is_regular, is_last)
@@ -432,8 +474,12 @@ class StageSnapshotter:
         shm = self._environment.shm
         place = self._environment.place
         assert shm is not None
+        # This verdict is the result of the rank's verification. Until there is one, the step stays
+        # pinned, so check again at the next required snapshot.
         verdict = read_verdict(shm, place.rank, place.generation)
         self._agent_may_hold_old_step = verdict is None
+        # After DIFFERS, the held step is first stored as a checkpoint. Wait for that only if memory
+        # is too short for all slots.
         if verdict and (verdict.verification is not Verification.DIFFERS or writer.limit < SLOTS):
             writer.await_unpin(self._step_before_restart)
 
@@ -465,6 +511,8 @@ class StageSnapshotter:
         assert writer is not None
         assert metrics is not None
         shared, own = self._capture()
+        # A draft has the snapshot's layout and its slot, but no data yet. It is None if no slot is
+        # free. ``pack`` adds the states of the job's other stages.
         with self._require_capacity():
             draft = writer.draft(
                 step, *self._stages.pack(shared, own, self._stage.steps), pin, large=True
@@ -474,6 +522,7 @@ class StageSnapshotter:
             started_at += self._wait_for_device()
         if draft is None:
             return False
+        # If this snapshot needs it, publish a digest with which the ranks' replicas are compared.
         started_at += self._replica_digester.check_snapshot(shared, draft.header.pinned)
         commit = partial(
             _commit_background_copy, writer, draft, metrics, self.verifier, own.nonfinite_since
@@ -493,6 +542,8 @@ class StageSnapshotter:
         started_at = time.perf_counter()
         assert writer is not None
         shared, own = self._capture()
+        # A draft has the snapshot's layout and its slot, but no data yet. It is None if no slot is
+        # free. ``pack`` adds the states of the job's other stages.
         with self._require_capacity():
             draft = writer.draft(
                 stage.job_steps,
@@ -502,7 +553,8 @@ class StageSnapshotter:
             )
             if draft:
                 may_be_stored = draft.header.pinned or is_last
-                # The time for a replica's digest does not count as the snapshot's cost.
+                # Before a snapshot may become a checkpoint, publish a digest with which the
+                # replicas are compared. That time does not count as the snapshot's cost.
                 started_at += self._replica_digester.check_snapshot(
                     shared, may_be_stored, is_regular
                 )
@@ -511,6 +563,7 @@ class StageSnapshotter:
             self.newest_step = stage.job_steps
             if is_regular:
                 self.regular_step = stage.job_steps
+            # A "cold" copy had to reserve memory first, so its time is not typical.
             if not written.cold:
                 self.interval.observe_stall(time.perf_counter() - started_at)
         self._warn_about_findings(shared, own)
@@ -533,6 +586,8 @@ class StageSnapshotter:
         shm = self._environment.shm
         assert writer is not None
         assert shm is not None
+        # The writer counts how often the state's layout has changed. After a change, the verifier
+        # must choose its samples again, and a trial must measure the state's size again.
         if writer.shape_changes != self._shape_changes:
             self._shape_changes = writer.shape_changes
             stage.warn_if_structure_changed()
@@ -545,7 +600,8 @@ class StageSnapshotter:
             self._reporter.warn(
                 EventReason.SNAPSHOTS_DEGRADED, str(self._reported_slot_limit), text
             )
-        # In any other phase, the script has left its loop.
+        # Look for state that changes but is not saved only in the phase "step". In any other, the
+        # script has left its loop.
         if stage.unsaved_state_watch and self._reporter.current_phase is RankPhase.STEP:
             stage.unsaved_state_watch.look_if_due(stage.steps, stage.parts, (shared, own))
 
@@ -566,6 +622,7 @@ class StageSnapshotter:
         refusal = no_capacity_error(
             shm, writer.size, self._environment.place.local_world_size, failure
         )
+        # Reset the writer's limit, so that the next snapshot looks for free memory again.
         writer.readmit()
         raise refusal
 
@@ -577,11 +634,13 @@ def _commit_background_copy(
     verifier: ResumeVerifier,
     nonfinite_since: int,
 ) -> None:
-    """Commit a background copy, in its thread.
+    """Mark a background copy as complete, in its thread.
 
-    Drop it if metrics that have arrived meanwhile contradict the ``nonfinite_since`` that it holds.
+    ``nonfinite_since`` is the step since which the metrics were NaN or infinite, or 0, as the copy
+    has recorded it. Metrics arrive late from a device. If those that have arrived meanwhile change
+    that step, the copy's record is wrong, so we drop the copy.
     """
-    # A restart from this snapshot never reports these steps again.
+    # Publish the metrics first: a restart from this snapshot never reports these steps again.
     metrics.settle_until(draft.header.step)
     verifier.store_sketches()
     if metrics.nonfinite_since == nonfinite_since:

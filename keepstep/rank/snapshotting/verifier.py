@@ -1,6 +1,11 @@
 """Records the sketch of the step after each snapshot, and compares the one that a restart repeats.
 
 It never ends a training. Its samples also show the agent whether the weights are NaN.
+
+A sample has a few fixed elements of the state. On a device, it is read without waiting, so its
+values "arrive" later. The "base" of a sketch is its snapshot, or the sample taken there. A rank
+keeps its sketches in a few files in shared memory, the "slots". The "origin" is the record that
+``mark_snapshot`` attaches to each snapshot. The "verdict" is the result of the comparison.
 """
 
 from __future__ import annotations
@@ -137,6 +142,7 @@ class ResumeVerifier:
             and self._environment.role is None
             and self._environment.trial is None
         )
+        # Take over the result of the last verification, unless another job has saved the state.
         origin = restored.attached.get(ORIGIN) if restored else None
         self._restored_origin = origin if isinstance(origin, dict) else {}
         is_same_job = self._restored_origin.get("job") == self._job_id
@@ -145,12 +151,15 @@ class ResumeVerifier:
         self._inherit_nan()
 
     def _inherit_nan(self) -> None:
-        """Take over the step since which the weights are NaN.
+        """Take over the step since which the weights are NaN, from the restored snapshot.
 
-        A snapshot records it, because its coordinator may be lost before it rolls back.
+        A snapshot records that step, because the coordinator may be lost before it has rolled the
+        job back. We show the step on the status page again, for the next coordinator.
         """
+        # So far, the status page shows what the previous stage has left.
         self._earlier_nan_step = self._nan_since
-        # The record is out of date if a later stage has followed.
+        # "nan_until" is the job's step of that snapshot. If the job has come further in a later
+        # stage, the record is out of date.
         is_newest = self._restored_origin.get("nan_until") == self._stage.job_steps
         if self._status_page and is_newest and self._restored_origin.get("job") == self._job_id:
             self._status_page.mark_weights(self._restored_origin["nan_since"], is_ruined=True)
@@ -180,8 +189,13 @@ class ResumeVerifier:
     # -- recording
 
     def step_finished(self, metrics: Mapping[str, Any], seconds: float) -> None:
-        """Sample the state if a sketch or a comparison needs this step, which took ``seconds``."""
+        """Sample the state if a sketch or a comparison needs this step, which took ``seconds``.
+
+        A step may complete the sketch of the newest snapshot. After a restart, it may also be the
+        repeated step that we compare with an earlier sketch.
+        """
         if not self._is_active:
+            # Without verification, only watch whether weights that were NaN become valid again.
             if self._nan_since:
                 self.sample_weights()
                 self.store_sketches()
@@ -190,6 +204,8 @@ class ResumeVerifier:
         base = self._snapshot_sample
         self._current_sample = None
         self._step_seconds = seconds
+        # All ranks sample the step right after a snapshot, or after the restored one. Only then may
+        # the sample call a ``state_dict``, which may be a collective.
         follows_restore = step > 1 and not self._has_stepped
         follows_snapshot = (step == base.step + 1) if base else follows_restore
         self._is_in_lockstep = follows_snapshot or self._place.world_size == 1
@@ -202,7 +218,8 @@ class ResumeVerifier:
             self._find_expected_sketch()
         if self._expected_sketch is not None and self._expected_sketch.header.step == step:
             self._compare_repeated_step(self._expected_sketch, self._take_sample(metrics))
-        # The next update may be many steps away, so sample after 1, 2, 4, ... steps.
+        # A sketch needs a step that changes the weights. With gradient accumulation, that may be
+        # many steps after the snapshot, so try after 1, 2, 4, ... steps.
         if base and not base.has_sketch and (step - base.step).bit_count() == 1:
             self._pending_sketches.append(_PendingSketch(base, step, self._take_sample(metrics)))
         self.store_sketches()
@@ -212,15 +229,18 @@ class ResumeVerifier:
 
         ``held_steps`` are the steps of the rank's other snapshots, whose sketches must stay.
         """
+        # Without verification, a sample only checks for NaN. The first snapshot and those for
+        # checkpoints (``is_pinned``) need that.
         if self._is_active or is_pinned or self._current_sample is None:
             self.sample_weights()
         if not self._is_active:
             return
         step = self._stage.job_steps
-        sample = self._take_sample({})
+        sample = self._take_sample({})  # returns the sample that was just taken
         if self._snapshot_sample and not self._snapshot_sample.has_sketch:
             # This is the last chance for the previous snapshot to get its sketch.
             self._pending_sketches.append(_PendingSketch(self._snapshot_sample, step, sample))
+        # Also keep the sketch of the newest checkpoint, even if its snapshot is gone.
         self._snapshot_sample = _BaseSample(step, sample, {*held_steps, self._pinned_step})
         if is_pinned:
             self._pinned_step = step
@@ -233,7 +253,8 @@ class ResumeVerifier:
         if self._environment.role is not None or self._environment.trial is not None:
             return
         if not (self._is_active and self._is_in_lockstep):
-            # Discard this step's sample, which may lack parts, and take a new one.
+            # An earlier sample of this step may lack the parts that need a ``state_dict``, so
+            # discard it. All ranks get here at the same step, so the new one may include them.
             self._current_sample = None
             self._is_in_lockstep = self._is_active
         self._take_sample({})
@@ -244,7 +265,8 @@ class ResumeVerifier:
             self._check_arrived_samples_for_nan()
             while self._pending_sketches and self._pending_sketches[0].after.has_arrived():
                 base, step, after = self._pending_sketches.popleft()
-                # Only a step that has changed the weights makes a sketch.
+                # A snapshot may have several candidates for its second sample. The first one in
+                # which the weights have changed completes the sketch.
                 if not base.has_sketch and has_trained(base.sample.wait(), after.wait()):
                     base.has_sketch = True
                     header = SketchHeader(
@@ -255,6 +277,8 @@ class ResumeVerifier:
                         self._step_seconds,
                         self._last_verification,
                     )
+                    # ``kept_steps`` are the snapshots that a restart may still use, so their
+                    # sketches must not be overwritten.
                     self._write_to_slot(
                         SketchFile(header, base.sample.packed + after.packed), base.kept_steps
                     )
@@ -269,7 +293,7 @@ class ResumeVerifier:
             if not sample.has_arrived():
                 break
             self._samples_to_check_for_nan.popleft()
-            is_ruined = self._nan_watch.is_ruined(sample.wait())
+            is_ruined = self._nan_watch.is_ruined(sample.wait())  # None: it proves nothing
             if self._status_page and is_ruined is not None:
                 self._status_page.mark_weights(step, is_ruined)
             if self._earlier_nan_step and not self._nan_since and self._environment.shm:
@@ -318,11 +342,13 @@ class ResumeVerifier:
                 continue
             if isinstance_by_name(part, "torch.utils.data.DataLoader"):
                 continue  # reading its state may start an epoch
+            # Prefer the framework's fast selector. The general one reads the part's whole state.
             if name not in self._selector_by_part:
                 chosen = self._framework.choose_samples(name, part)
                 self._selector_by_part[name] = chosen or select_from_state
             select = self._selector_by_part[name]
             calls_state_dict = select is select_from_state and hasattr(part, "state_dict")
+            # A ``state_dict`` may be a collective, which would hang unless all ranks call it.
             if calls_state_dict and not self._is_in_lockstep:
                 continue
             for path, kind, leaf in select(part):
@@ -342,6 +368,8 @@ class ResumeVerifier:
             # A sketch of this stage may hold a newer verdict than the restored snapshot does.
             if sketch.header.base_step > (self._stage.steps_of_other_stages or 0):
                 self._last_verification = self._last_verification or sketch.header.last_verification
+            # Keep the sketches up to the restored snapshot. Later ones describe steps that this
+            # generation trains again, so remove them.
             if sketch.header.base_step < self._stage.job_steps:
                 self._base_step_by_slot[slot] = sketch.header.base_step
             else:
@@ -356,6 +384,7 @@ class ResumeVerifier:
         # An earlier stage may have given the verdict.
         if restore is None or read_verdict(shm, self._place.rank, self._place.generation):
             return
+        # One step has run, so the restored snapshot is that of the step before.
         sketch = read_sketches(shm, self._place.rank).get(self._stage.job_steps - 1)
         obstacle = self._find_obstacle(sketch, restore.world_size)
         if obstacle:
@@ -378,10 +407,12 @@ class ResumeVerifier:
             return "Training went on with the first step of a stage, which has no sketch"
         if self._restored_origin and self._restored_origin.get("job") != self._job_id:
             return "The state comes from another job, whose code or settings may differ"
+        # The sketch fits only if the generation that took the restored snapshot has recorded it.
         if sketch is not None and sketch.header.generation == self._restored_origin.get(
             "generation"
         ):
             return None
+        # There is no such sketch, so give the most likely reason.
         if self._last_verification and self._last_verification.has_passed:
             return (
                 f"An earlier resume of this stage was {self._last_verification}, "
@@ -396,6 +427,7 @@ class ResumeVerifier:
 
         step = sketch.header.step
         self._expected_sketch = None
+        # Many updates on a device amplify rounding, which the comparison takes into account.
         updates = self._framework.count_device_updates()
         try:
             before, rest = unpack_sample(sketch.body)

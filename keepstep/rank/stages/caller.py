@@ -1,4 +1,9 @@
-"""Builds the key of a stage from this process: its command, its stack and the script's source."""
+"""Builds the key of a stage from this process: its command, its stack and the script's source.
+
+A stage is one of a job's trainings. A restart runs the script from the top, and each stage finds
+its saved state by its key. The key has hashes of the command, of the "place" (the lines that have
+led to ``run.restore``), and of the values of the loops around that place.
+"""
 
 from __future__ import annotations
 
@@ -53,6 +58,8 @@ class StageCaller:
     def update_key(self, saved: StageKey) -> StageKey:
         """Return a saved key with today's hashes in place of those of an earlier release."""
         if self.key_in_0_2 and saved.place == self.key_in_0_2.place:
+            # If release 0.2 has saved this place, its loop values must match too, unless we cannot
+            # read ours.
             has_no_values = self.hides_loops and not self.key.loops
             if has_no_values or saved.loops == self.key_in_0_2.loops:
                 saved = replace(saved, place=self.key.place, loops=self.key.loops)
@@ -73,6 +80,7 @@ class StageCaller:
             if self.key_in_0_2 and self.key_in_0_2.sources == saved.sources
             else self.key
         )
+        # A caller outside the loops has no loop values, so drop the saved ones too.
         return replace(saved, place=here.place, loops=saved.loops if self.key.loops else "")
 
 
@@ -93,7 +101,10 @@ def find_caller() -> StageCaller:
     argv = [
         word for word in read_arguments() if not word.startswith(("--local_rank=", "--local-rank="))
     ]
+    # If the job's command is a shell script, the variables that it sets also tell stages apart.
     shell, variables = _describe_shell()
+    # ``command`` leaves out what may differ at each start, such as ports and times. ``details`` has
+    # the exact words and lines.
     key = replace(
         place,
         job=job,
@@ -104,13 +115,16 @@ def find_caller() -> StageCaller:
     )
     short_values = [value for value in loop_values[:4] if len(value) <= 60]
     label = ", ".join(call_lines[-1:] + short_values) or os.path.basename(sys.argv[0])
-    # Also compute the hashes that release 0.2 would have saved.
+    # Also compute the hashes that release 0.2 would have saved, so that its states still resume. It
+    # saw another PYTHONPATH, no frames of installed packages, and fewer loops.
     aliases = {}
     for former_variables in _variables_without_hooks(variables):
         aliases[_hash(stable_words([*former_variables, *argv]))] = key.command
         aliases[_hash([former_variables, argv, call_lines])] = key.details
     script_calls = [call for call in calls if not is_installed(call.file)]
     former_place, _, _ = _describe_place(script_calls, _UNKEYED_IN_0_2)
+    # We do not read a frame's variables if that could change the script. Its loop values are then
+    # missing from the key.
     hides_loops = any(
         call.local_variables is None and read_surroundings(call).loops for call in calls
     )
@@ -153,6 +167,7 @@ def _variables_without_hooks(variables: list[str]) -> list[list[str]]:
     if not folder:
         return []
     # `src:$PYTHONPATH` leaves its colon if there is no other path.
+    # So return both forms: with only our folder removed, and with its colon removed too.
     emptied = [entry.replace(folder, "") for entry in variables]
     removed = [entry.replace(f"{folder}:", "").replace(f":{folder}", "") for entry in variables]
     return [emptied, removed]
@@ -209,14 +224,17 @@ def _describe_shell() -> tuple[str, list[str]]:
 
 def _list_added_variables(rank_pid: int) -> list[str]:
     """Return each NAME=value that the job's command has set for this process. Raises OSError."""
-    # For a fork of the launcher, /proc would show the launcher's variables.
+    # If the job's command runs our own Python, it may be a fork of the launcher. /proc would then
+    # show the launcher's variables, so there is nothing to compare with.
     if os.path.samefile(f"/proc/{rank_pid}/exe", "/proc/self/exe"):
         return []
     added = set(_read_proc_entries("self", "environ")) - set(
         _read_proc_entries(rank_pid, "environ")
     )
     tmp = os.environ.get("TMPDIR")
-    if LAUNCH_VARIABLE in os.environ and tmp:  # the launch tool's imports name caches on this node
+    # The imports of a launch tool such as torchrun set variables that name caches in TMPDIR. Those
+    # paths belong to this node, so they must not identify the stage.
+    if LAUNCH_VARIABLE in os.environ and tmp:
         added = {entry for entry in added if tmp not in entry}
     return sorted(entry for entry in added if entry.partition("=")[0] not in _SET_BY_SHELLS)
 

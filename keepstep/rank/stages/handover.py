@@ -1,6 +1,10 @@
-"""What one stage of a rank leaves to the next, within a generation.
+"""What one stage (training) of a rank leaves to the next, within a generation.
 
-It is a file, because the next stage may be another process.
+It is a file, because the next stage may be another process. The next stage reads the states of all
+earlier ones from a snapshot, so all ranks must choose the same snapshot.
+
+With a large state, the agents protect snapshots in "rounds". Ranks may then skip different
+snapshots.
 """
 
 from __future__ import annotations
@@ -70,8 +74,9 @@ class StageHandover:
         """
         if hasattr(store, "add"):  # only torch's store can count
             key = f"keepstep/handover/{len(self.used)}"
-            self._exchange_steps(store, key)
-            # The counter's high bits count the ranks, and its low bits sum up their steps.
+            self._exchange_steps(store, key)  # publish this rank's steps before it is counted
+            # One counter serves as barrier and comparison: its high bits count the ranks, and its
+            # low bits sum up the steps of their snapshots.
             counter = store.add(key, _ONE_RANK + self.snapshot)
             while counter < world_size * _ONE_RANK:
                 time.sleep(POLL_S)
@@ -80,6 +85,7 @@ class StageHandover:
             all_have_newest = counter == world_size * (_ONE_RANK + newest)
             if not all_have_newest:
                 self.snapshot = fallback
+        # The choice is settled, so it is also the fallback from now on.
         self.fallback = self.snapshot
         self.agreed = None
 
@@ -149,8 +155,9 @@ def _finished_path(shm: Path, key: StageKey) -> Path:
 def hold_checkpoint(shm: Path, staged: str) -> None:
     """Link a staged checkpoint into a folder that lasts until ``release_checkpoints``.
 
-    The agent frees the original once the newest stage is restored. If that has nothing left to
-    train, the next one needs it too.
+    ``staged`` is the folder in shared memory into which the agent has copied the checkpoint. The
+    agent frees it once the newest stage is restored. But if that stage has nothing left to train,
+    it takes no snapshot, and the next stage needs the checkpoint too.
     """
     held = NodeFiles(shm).held(staged)
     with contextlib.suppress(OSError):

@@ -1,4 +1,8 @@
-"""Reads the state that a rank resumes from, and adapts it if the number of ranks has changed."""
+"""Reads the state that a rank resumes from, and adapts it if the number of ranks has changed.
+
+The state holds all of the job's stages (trainings). After such a change, a "resize",
+``state.ranks`` has the rank-local states of the "old" ranks that saved it. Otherwise it is None.
+"""
 
 from __future__ import annotations
 
@@ -66,6 +70,7 @@ def read_state(environment: RankConfig, restore: RestoreConfig) -> RestoredState
                 restore.world_size,
                 PROGRESS.show,
             )
+        # The ranks of a node each hold a share of the replicated state, so read all their slots.
         first_rank_of_node = place.rank - place.local_rank
         return open_snapshot(
             environment.shm,
@@ -105,7 +110,8 @@ def unpack_rank_stages(
             f"restore: cannot resume step {state.step} of {old_world_size} ranks "
             f"with {world_size}: {error}"
         ) from error
-    # One rank prints this: the first that may reseed generators, or else the last.
+    # Only one rank prints this. If the job has grown, it is the first new rank, because only new
+    # ranks reseed their generators. Otherwise it is the last rank.
     if rank == min(old_world_size, world_size - 1):
         names = ", ".join(sorted(stages[current].reseed))
         seeds = f" New random seeds for ranks from {old_world_size} on: {names}" if names else ""
@@ -123,6 +129,8 @@ def resize_stages(state: RestoredState, rank: int, world_size: int) -> tuple[lis
     Raises StateError.
     """
     assert state.ranks is not None
+    # Reading all old ranks would be slow. Any difference between old ranks also shows among the few
+    # of this sample.
     sample = OldRankSample(state.ranks.summaries(), rank, world_size)
     tree_by_old_rank: dict[int, Any] = {}
     # Read the chosen old ranks in growing batches, so that a state that differs on all ranks is
@@ -132,6 +140,7 @@ def resize_stages(state: RestoredState, rank: int, world_size: int) -> tuple[lis
         unpacked = [
             unpack_stages(state.step, state.shared, tree) for tree in tree_by_old_rank.values()
         ]
+        # Regroup the states from "all stages of one old rank" to "one stage of all old ranks".
         stages_per_rank, saving_stage_indices = zip(*unpacked, strict=True)
         stages = [
             _adapt_stage(
@@ -139,6 +148,7 @@ def resize_stages(state: RestoredState, rank: int, world_size: int) -> tuple[lis
             )
             for same_stage in zip(*stages_per_rank, strict=True)
         ]
+    # Add the shards of the old ranks outside the sample.
     sample.add_missing_pieces(
         [stage.own.parts for stage in stages], tree_by_old_rank, state.ranks.holder
     )

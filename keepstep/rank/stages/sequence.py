@@ -1,6 +1,18 @@
 """Leads one rank through the stages of its job.
 
 It finds the state of each stage, and hands the states of all on to the next one.
+
+- Each snapshot holds all stages. The "saving" stage is the one that was training when it was taken.
+- A stage is "replayed" if a later stage has saved the state, so that the script only passes
+  through.
+- A "key" identifies a stage by hashes of its command, its place in the script, the values of the
+  loops around that place, and its trainer's hyperparameters. A stage that the user has named has no
+  place. "Siblings" are stages from the same place, such as the trials of a search.
+- A stage is "automatic" if neither the script nor the job has asked for its snapshots.
+- In the handover, ``used`` has the indices of the stages that have begun since the restart, and
+  ``restored`` has the key and steps of each stage in the restored state. ``step`` counts the steps
+  of all stages. ``snapshot`` is the step of the snapshot that the next stage reads, or 0 for the
+  restored state. If ranks differ in it, they all read ``fallback``.
 """
 
 from __future__ import annotations
@@ -104,6 +116,7 @@ def read_pending_keys(environment: RankConfig) -> list[StageKey]:
     if environment.restore is None or environment.shm is None:
         return []
     handover = read_handover(environment.shm, environment.place.rank, environment.place.generation)
+    # No process of this rank has listed the restored stages yet, so read the state itself.
     if handover is None or handover.restored is None:
         stages = StageSequence.take_over_or_exit(
             environment, started_at=0.0, store=None, warn=lambda *_: None
@@ -163,6 +176,7 @@ class StageSequence:
         handover = read_handover(shm, place.rank, place.generation) if shm else None
         if handover is None or handover.started_at != started_at:
             handover = StageHandover(place.generation, started_at)
+        # The previous process has died in the middle of its stage.
         if handover.outcome == StageOutcome.OPEN:
             raise StateError(BROKEN_OFF)
         stages = cls(environment, handover, store, warn)
@@ -221,7 +235,8 @@ class StageSequence:
             return restore.step
         assert handover.restored is not None
         caller = self._find_caller()
-        # The script asks in another place than where it will call ``run.restore``.
+        # The script asks on another line than where it will call ``run.restore``. So compare the
+        # saved keys as if their stages had begun on this line.
         moved_keys = [caller.move_here(key) for key in saved_keys]
         index, _ = self._find_saved_stage(caller, moved_keys, saved_keys)
         if index is None:
@@ -274,20 +289,25 @@ class StageSequence:
         try:
             yield self._begin_next_stage(parts, elastic)
         except StateError as error:
-            # If the state could not be read, raise that cause itself.
+            # An adapter may have wrapped a StateUnavailable in an error with advice for the script.
+            # The script is not to blame for an unreadable state, so raise the cause itself.
             cause: BaseException | None = error
             while cause is not None and not isinstance(cause, StateUnavailable):
                 cause = cause.__cause__
             if cause is None or cause is error:
                 raise
-            raise cause from None  # adapters add advice for the script, which is not to blame
+            raise cause from None
         # Wait until all ranks of the node have read the previous stage's snapshot, because each
         # overwrites its share once it trains again.
         if self._handover.snapshot and self._environment.shm:
             self._handover.wait_for_node(self._environment.shm, self._environment.place)
 
     def _begin_next_stage(self, parts: Mapping[str, Any], elastic: bool) -> SavedStage | None:
-        """Make the caller's stage the current one, and return its saved state, or None if new."""
+        """Make the caller's stage the current one, and return its saved state, or None if new.
+
+        It finds the stage among the saved ones by its key, records in the handover that it has
+        begun, and warns if the match is doubtful. Raises StateError.
+        """
         self._exit_if_stopped()
         if self._environment.shm is None:
             return None
@@ -296,10 +316,12 @@ class StageSequence:
         stages, saving_index = self._read_newest_stages(elastic)
         keys = [stage.key for stage in stages]
         index, is_guess = self._find_saved_stage(self.caller, keys, keys)
+        # What a trainer has announced in ``upcoming`` applies only to this stage.
         self.is_automatic = self.upcoming.is_automatic
         self.upcoming = HyperparameterHashes()
+        # Leave the arrays of the parts unread: the adapter reads them into the script's objects.
         saved = None if index is None else stages[index].loaded(parts=False)
-        self._current_index = len(stages) if index is None else index
+        self._current_index = len(stages) if index is None else index  # a new stage comes last
         self._has_saved_newest_state = index in (None, saving_index)
         generators = [name for name, part in parts.items() if is_generator(part)]
         # ``pack`` adds the current stage's state to each snapshot, so the list needs none.
@@ -317,6 +339,7 @@ class StageSequence:
             *stages[self._current_index + 1 :],
         ]
         handover.used.append(self._current_index)
+        # An earlier training of this rank has failed, and the job's shell script has gone on.
         if handover.failed_label:
             text = AFTER_FAILURE.format(failed=handover.failed_label, label=self.caller.label)
             self._warn(EventReason.STATE_CHANGED, AFTER_FAILURE, text)
@@ -357,8 +380,10 @@ class StageSequence:
     def _check_new_trial(self) -> None:
         """Warn if the current stage starts from scratch, although a saved state may belong to it.
 
-        Either only its hyperparameters differ, or an earlier trial may have got that state.
-        Raises TooManyTrainings.
+        There are two cases, both for a sibling with the same command. If the sibling has already
+        begun with a restored state, only the order gave it that state, which may have been this
+        stage's. If it has not begun, and only its hyperparameters differ, it may be this very
+        training. Raises TooManyTrainings.
         """
         key = self.caller.key
         siblings = self._find_siblings(key)
@@ -387,6 +412,8 @@ class StageSequence:
         key = self.caller.key
         siblings = self._find_siblings(saved.key).values()
         is_named = not key.place
+        # A name identifies a stage beyond doubt. After a change in the number of ranks, we do not
+        # compare either.
         if is_named or self._is_resized:
             return
         changed_hyperparameters = find_differences(key.hyperparameters, saved.key.hyperparameters)
@@ -395,13 +422,16 @@ class StageSequence:
         is_same_job = bool(key.job) and key.job == saved.key.job
         # The first step reports changed settings anyway, but this stage may not make one.
         may_not_train = bool(siblings) or (is_same_job and self._has_finished(saved.key))
+        # OTHER_VALUES warns that values have changed. BY_ORDER warns that we have seen no such
+        # change, but that only the order of the trainings has matched this stage with its state.
         if (changed_hyperparameters and is_same_job) or (changed_names and may_not_train):
             self._warn_for_place(OTHER_VALUES, changed_names)
         elif self.is_automatic:
             # This training may build on the result of a new stage that ran before it.
             follows_new_stage = self._current_index < max(self._handover.used)
             is_in_unkeyed_loop = bool(self.caller.loops) and not key.loops
-            # The loop may skip the trial that has finished.
+            # In a loop whose values are not in the key, all trials look alike. If the script skips
+            # the trial that has finished, the next trial gets that one's state.
             may_be_next_trial = is_in_unkeyed_loop and self._has_finished(saved.key)
             shares_command = any(other.command == saved.key.command for other in siblings)
             if follows_new_stage or may_be_next_trial or shares_command:
@@ -423,6 +453,7 @@ class StageSequence:
             self._stages = [stage.loaded() for stage in self._stages]
         self._restored_state = None
         self._has_saved_newest_state = True
+        # A stage that had finished before the restart should have nothing left to train.
         if self._stages and self._stages[self._current_index].finished:
             self._warn_for_stage(EventReason.LOOP_STARTS_OVER, TRAINS_AGAIN)
 
@@ -448,18 +479,23 @@ class StageSequence:
         """
         handover = self._handover
         shm = self._environment.shm
+        # The list is empty if no stage has begun, as in a script without ``run.restore``.
         if self._stages:
             has_trained = job_steps > handover.step
             if has_trained:
                 handover.fallback = regular or handover.snapshot
                 handover.snapshot = last or handover.snapshot
                 handover.agreed = agreed
+            # The next stage compares ``trained_to`` with the step of the snapshot that it reads, to
+            # tell whether that snapshot holds this stage's final state.
             if self._has_saved_newest_state and (has_trained or self.restored_steps):
                 handover.trained_to = job_steps
             if self.is_automatic and job_steps == handover.step and not self.restored_steps:
-                # The trainer has failed before its first step, for example for lack of memory.
+                # The trainer has failed before its first step, for example for lack of memory. No
+                # snapshot holds this stage, so free its index for the next one.
                 handover.used[-1] = UNSAVED
             elif shm is not None and not stopped:
+                # The last snapshot cannot say that the stage has finished, so tell later restarts.
                 with contextlib.suppress(OSError):
                     note_finished(shm, self.caller.key)
             if stopped:
@@ -487,6 +523,7 @@ class StageSequence:
             handover.snapshot = snapshot
             handover.agreed = agreed
         elif not self.restored_steps:
+            # No snapshot holds this stage, so free its index for the next one.
             handover.used[-1] = UNSAVED
         handover.step = job_steps
         self._stages = []
@@ -501,14 +538,16 @@ class StageSequence:
         The index is None for a new stage. ``keys`` are compared with the caller's. They are the
         ``saved_keys``, perhaps moved to the caller's place.
         """
-        keys = [caller.update_key(key) for key in keys]
+        keys = [caller.update_key(key) for key in keys]  # release 0.2 has saved other hashes
         index = find_stage(caller.key, keys, self._handover.used)
         if index is not None:
             return index, False
         world_size = self._environment.place.world_size
+        # No key matches. Unless other hyperparameters rule a state out, try again without them.
         if caller.key.hyperparameters and not self.upcoming.must_match(world_size):
             looser_key = replace(caller.key, hyperparameters="")
             return self._find_saved_stage(replace(caller, key=looser_key), keys, saved_keys)
+        # As a last resort, take the next saved stage if only its command differs.
         index = guess_stage(caller.key, keys, self._handover.used)
         # Accept a guess only for the last stage, and only if that has not finished.
         if index == len(keys) - 1 and not self._has_finished(saved_keys[-1]):
@@ -536,6 +575,7 @@ class StageSequence:
         """
         handover = self._handover
         restore = self._environment.restore
+        # Ranks may have ended the previous stage with different snapshots, but must read the same.
         if handover.outcome == StageOutcome.FINISHED and self._environment.place.world_size > 1:
             handover.agree_on_snapshot(self._store, self._environment.place.world_size)
         if handover.snapshot:
@@ -550,18 +590,22 @@ class StageSequence:
         self._is_resized = bool(state.ranks)
         stages, saving_index = unpack_rank_stages(self._environment, state, elastic)
         place = self._environment.place
+        # If each old rank had its own weights, those of the ranks that are gone get lost.
         has_shrunk = len(state.ranks or ()) > place.world_size
         if place.rank == 0 and has_shrunk and any(stage.own.has_own_replica for stage in stages):
             text = DROPS_REPLICAS.format(step=state.step, count=place.world_size)
             self._warn(EventReason.STATE_CHANGED, DROPS_REPLICAS, text)
-        # A state from ``start_from`` may name files in the folders of the job that saved it.
+        # A state from ``start_from`` may name files, such as its best model. Record from which
+        # folders of the other job they may be copied.
         if not handover.snapshot and restore is not None and restore.source_folders is not None:
             for stage in stages:
-                # Imported state gains nothing by passing through a job.
+                # An empty list marks a state that came from outside the project. It may name no
+                # folder, even after it has passed through one of the project's jobs.
                 if stage.own.attached.get(SOURCE_FOLDERS) != []:
                     stage.own.attached[SOURCE_FOLDERS] = restore.source_folders
         if handover.restored is None:
             self._remember_restored(stages)
+        # The saving stage has finished if it has ended at the very step of this state.
         stages[saving_index] = replace(
             stages[saving_index], finished=handover.trained_to == state.step
         )
@@ -574,6 +618,8 @@ class StageSequence:
             # If the state cannot be had, the agent ends this rank.
             while NodeFiles(self._environment.shm).restore_pending().exists():
                 time.sleep(PENDING_POLL_S)
+            # The state is a checkpoint that the agent has copied into shared memory. Keep it from
+            # being freed while a later stage may need it.
             if restore.staged:
                 hold_checkpoint(self._environment.shm, restore.staged)
             self._restored_state = read_state(self._environment, restore)
@@ -598,6 +644,7 @@ class StageSequence:
             print(f"keepstep: {self._format_for_stage(REPLAYED)}", flush=True)
         elif saved is None and self.has_other_stages:
             self._warn_for_stage(EventReason.STAGE_STARTED, STARTED)
+            # Warn about each saved stage that has neither finished nor been resumed.
             for index, stage in enumerate(self._stages):
                 if index in self._handover.used or stage.finished or self._has_finished(stage.key):
                     continue

@@ -1,4 +1,14 @@
-"""A rank's current stage: its parts, its steps, and everything that watches them."""
+"""A rank's current stage: its parts, its steps, and everything that watches them.
+
+- "Attached" state is what KeepStep or a trainer saves beside the parts. ``attach(name, function)``
+  saves the function's result with each snapshot, and returns what was restored under that name.
+- ``settings`` are values such as the learning rate. One that the user has changed since the
+  snapshot wins over the restored one.
+- ``feeds`` track which batches training has used.
+- A "window" is a series of steps that accumulate gradients for one update.
+- A state from outside the project (``SOURCES.is_imported``) may have any author, so
+  ``restrict_pickle`` keeps the parts from unpickling anything but plain data from it.
+"""
 
 from __future__ import annotations
 
@@ -147,18 +157,22 @@ class TrainingStage:
         """
         parts = script_parts
         with self._stages.begin(script_parts, elastic) as saved:
+            # Remember the arrays that the script has built. A CUDA graph or another variable may
+            # refer to them, so ``put_back`` below copies the restored values into them.
             originals = OriginalArrays(script_parts)
             self._original_arrays = originals
+            # A state from ``start_from`` may name files only in these folders. None: no limit.
             SOURCES.folders = saved.own.attached.get(SOURCE_FOLDERS) if saved else None
             if saved is not None:
-                # ``put_back`` needs to know which arrays the script had replaced by then. Guess
-                # them where the snapshot does not list them.
+                # ``put_back`` must leave alone the arrays that training had replaced by others.
+                # Guess them where the snapshot does not list them.
                 in_place = saved.own.attached.get("in_place") or ()
                 saved.own.replaced = (
                     originals.guess_replaced(script_parts, in_place) | saved.own.replaced
                 )
                 with restrict_pickle(SOURCES.is_imported):
                     parts = self._framework.apply(parts, saved.shared, saved.own)
+                # A rank that is new after a resize needs its own random numbers.
                 self._framework.reseed(saved.reseed, parts, rank)
                 self._restored_attached = saved.own.attached
         self.job_steps = self._stages.job_steps
@@ -166,6 +180,8 @@ class TrainingStage:
         parts = self._adapt_to_script(parts)
         parts = originals.put_back(parts, saved.own if saved else None)
         parts = self._refill_containers(script_parts, parts)
+        # The hyperparameters in the stage's key are saved as attached state, because release 0.2
+        # cannot read longer keys.
         hashes = self._stages.caller.key.hyperparameters
         if hashes:
             self.attach(HYPERPARAMETERS, lambda: hashes)
@@ -178,6 +194,7 @@ class TrainingStage:
         self._structure = self._framework.structure(parts)
         self.window = WindowWatch(self._framework, parts, self._warn_unsaved)
         self._find_listeners()
+        # Save and restore what we know about the prefetching of each source of data.
         if self.feeds.by_name:
             self.feeds.resume(self.attach(PREFETCHING, self.feeds.state) or {})
         return saved
@@ -191,20 +208,22 @@ class TrainingStage:
         self._hooks = self._list_hooks()
 
     def _adapt_to_script(self, parts: dict[str, Any]) -> dict[str, Any]:
-        """Give the restored parts the settings that the user has changed.
+        """Give the restored parts the settings that the user has changed, and return the parts.
 
-        Also fetch the best model from an earlier folder.
+        If the state was saved with other folders, as before a retry, also copy the best model from
+        there.
         """
         saved_folders = self.attach("location", partial(dict, current_folders()))
         relocation = FolderRelocation(saved_folders or current_folders())
         relocation.copy_best_files()
         saved_settings = self.attach("settings", self.settings.state)
-        # A script that has asked for the step may build its parts differently for each step.
+        # A script that has read ``run.steps`` early may compute its settings from the step. In the
+        # same job, other settings are then no change by the user, so do not compare them.
         if not (self.script_read_steps_early and relocation.is_same_job):
             self.settings.load(
                 saved_settings, not relocation.is_same_job, self.script_read_steps_early
             )
-        with restrict_pickle(SOURCES.is_imported):  # schedulers load states from that record
+        with restrict_pickle(SOURCES.is_imported):  # schedulers load the saved settings
             return self.settings.merge(parts)
 
     def _refill_containers(
@@ -214,7 +233,8 @@ class TrainingStage:
 
         Return the parts.
         """
-        # A new stage assumes that of all parts. A resumed one knows it from its snapshot.
+        # A new stage assumes that the script changes all parts in place. A resumed one knows from
+        # its snapshot which ones it does.
         names = (self._restored_attached.get("in_place") or ()) if self.steps else script_parts
         self._in_place_containers = {
             name: script_parts[name]
@@ -265,6 +285,7 @@ class TrainingStage:
 
     def first_step(self) -> None:
         """Note the first step in this process, and give the warnings that have waited for it."""
+        # The restored snapshot was taken inside a window, and lacks its gradients.
         if OPEN_WINDOW in self._restored_attached:
             self._warn_unsaved(OPEN_WINDOW, WINDOW_LOST)
         self.stepped = True
@@ -277,8 +298,9 @@ class TrainingStage:
 
     def check_loops(self, generation: int) -> None:
         """Warn about loops that a restart gets wrong. Call it before the first ``count_step``."""
-        # Skip this outside a job, and for a trainer: its callback counts a step only after the end
-        # of its epoch, so no snapshot has to wait for that.
+        # Skip this outside a job, where there is no ``unsaved_state_watch``, and for a trainer,
+        # which sets ``owners``. A trainer's callback counts a step only after the end of its epoch,
+        # so no snapshot has to wait for that, and an empty tracker will do.
         if self.unsaved_state_watch is None or self.unsaved_state_watch.owners is not None:
             self.epoch_ends = EpochEndTracker({}, world_size=1)
             self._hooks = self._list_hooks()
@@ -287,9 +309,12 @@ class TrainingStage:
             loops = find_step_loops(find_calls(), self.parts.values(), self._stages.caller.loops)
         except RecursionError:  # a huge expression
             loops = []
+        # ``Batches.forever`` does not end a loop with each epoch. If only one loop surrounds the
+        # step, no work comes between its epochs, and their ends need not delay a snapshot.
         self.epoch_ends.includes_endless = len(loops) != 1
-        # The innermost loop comes first. If snapshots can wait past the end of an epoch, the work
-        # in the outer loops is safe.
+        # A restart skips the ``work`` that follows the saved step in a loop. The innermost loop
+        # comes first. If snapshots can wait past the end of an epoch, the work in the outer loops
+        # is safe.
         unprotected = loops[:1] if self.epoch_ends.can_delay() else loops
         for loop in unprotected:
             if loop.work:
@@ -301,6 +326,8 @@ class TrainingStage:
         if not (self.steps and loops):  # the remaining warnings are about a resumed training
             return
         outer = loops[-1]
+        # A fixed loop runs over a range that the restored state does not shorten. An empty first
+        # pass over the loader uses up one iteration of the loop over epochs.
         if outer.is_fixed:
             self._warn(
                 EventReason.LOOP_STARTS_OVER,
@@ -319,13 +346,15 @@ class TrainingStage:
                 for name, part in new_parts.items()
             )
             self._parts |= new_parts
+            # A list or dict that the script has replaced is not one that it changes in place.
             for name, part in new_parts.items():
                 if (
                     name in self._in_place_containers
                     and self._in_place_containers[name] is not part
                 ):
                     del self._in_place_containers[name]
-            # A tree is new at each step. But an object that is replaced must be watched again.
+            # A tree of arrays is new at each step, which needs nothing. But if an object such as an
+            # optimizer was replaced, our watchers must follow the new one.
             if has_replaced_object:
                 self._framework.begin(self._parts)
                 self.settings.follow(self._parts)
@@ -345,8 +374,10 @@ class TrainingStage:
         shared, own = self._framework.capture(self._parts)
         own.elastic = self.elastic
         own.attached = {name: state() for name, state in self.attached.items()}
+        # Record that gradients are missing, so that a resume from this snapshot can warn.
         if self.window.steps:
             own.attached[OPEN_WINDOW] = True
+        # A restore must not write into original arrays that training has replaced by others.
         own.replaced = self._original_arrays.list_replaced(self._parts)
         return shared, own
 

@@ -8,6 +8,11 @@
 The slot becomes COMPLETE only if the versions have not moved, and the copy and both readings agree.
 On the host, hashing is part of the copy. On a device, the thread releases the update once the copy
 is queued, and only the update's stream waits for it.
+
+*Steady* tensors are those that only an optimizer's update should change. A *reading* is a few
+sampled values of each, and a *version* is torch's count of a tensor's changes in place. To
+*release* the update is to let the optimizer change the tensors again. ``download`` is the copy from
+a device, and None if all tensors are on the host.
 """
 
 from __future__ import annotations
@@ -122,7 +127,11 @@ class AsyncCopy:
         self.stall_s += time.perf_counter() - begun
 
     def join(self) -> None:
-        """Wait until the copy has ended. Book the wait for the device apart from the stall."""
+        """Wait until the copy has ended.
+
+        The wait for the device goes into ``backlog_s``, because it includes the training steps that
+        were queued before the copy. Only the rest counts as the snapshot's ``stall_s``.
+        """
         if self.has_ended:
             return
         begun = time.perf_counter()
@@ -142,6 +151,7 @@ class AsyncCopy:
         """
         self._ended.wait(patience_s if self.download else None)
         self._abandoned.set()
+        # Once the download has arrived, only work on the host is left.
         self._ended.wait(None if self._download_arrived_at else patience_s)
 
     def _check_versions_once(self) -> None:
@@ -163,12 +173,14 @@ class AsyncCopy:
     def _run(self, guard: MutationGuard, training_thread_id: int) -> None:
         """Copy the snapshot, and commit it if nothing has changed. It never raises."""
         try:
+            # Let ``run.step`` return before this thread competes for its core and the GIL.
             time.sleep(HEAD_START_S)
             delay_before_s = _run_queue_seconds(training_thread_id)
             cpu_before_s = time.thread_time()
             with sys.modules["torch"].no_grad():
                 is_complete = self._copy(guard)
-            # Training's wait for a core is our fault only as far as this thread has used one.
+            # Count the time that training has waited for a core as a cost of the snapshot, but at
+            # most the CPU time that this thread has used. Other processes have caused the rest.
             training_delay_s = _run_queue_seconds(training_thread_id) - delay_before_s
             self.stall_s += min(training_delay_s, time.thread_time() - cpu_before_s)
             if is_complete and self.changed_path is None:
@@ -182,7 +194,12 @@ class AsyncCopy:
             self._update_released.set()
 
     def _copy(self, guard: MutationGuard) -> bool:
-        """Fill the slot, and look for changes. Return False if it gave up."""
+        """Fill the slot, and set ``changed_path`` if a steady tensor has changed meanwhile.
+
+        Return False if the slot is not filled: a tensor had already changed, or the copy was
+        abandoned. With a device, the update may go on once the download is queued. On the host, it
+        must wait for the copy itself.
+        """
         draft = self.draft
         arrays = self._arrays
         download = self.download
@@ -210,7 +227,8 @@ class AsyncCopy:
             draft.fill(arrays)
             reading_after = guard.probe.read(aliases, unmoved=split.is_unmoved(aliases))
             self._update_released.set()
-        # torch counts a change only when it is done, so give a running one time to finish.
+        # torch raises a version only when the change is done. So give a running change time to
+        # finish, unless the training thread has already compared the versions.
         self._versions_checked.wait(split.largest_bytes / SLOWEST_WRITE)
         self._check_versions_once()
         targets = draft.targets()

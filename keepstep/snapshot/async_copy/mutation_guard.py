@@ -1,5 +1,9 @@
 """Splits a snapshot's arrays into steady ones, which only an optimizer's update should change, and
 the rest, which is cloned at once.
+
+A thread copies the steady arrays while training goes on, so we must notice if they change. A
+*version* is torch's count of a tensor's changes in place. A *reading* is a few sampled values of
+each tensor, and also shows changes that torch does not count.
 """
 
 from __future__ import annotations

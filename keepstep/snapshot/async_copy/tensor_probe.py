@@ -2,6 +2,9 @@
 same values.
 
 It never waits.
+
+A *gather* is a prepared function that takes the samples of a whole group of tensors in one
+operation, from their addresses.
 """
 
 from __future__ import annotations
@@ -73,6 +76,7 @@ class TensorProbe:
         """
         addresses = tuple(tensor.data_ptr() for tensor in copies)
         if addresses not in self._gathers_of_copies:
+            # A rank has only so many slots, so some of these addresses are out of date.
             if len(self._gathers_of_copies) == SLOTS:
                 self._gathers_of_copies.clear()
             self._gathers_of_copies[addresses] = self._plan_gathers(copies)
@@ -151,9 +155,10 @@ def _plan_gather(group: Sequence[torch.Tensor]) -> Callable[[], torch.Tensor] | 
     lowest = int(starts.min())
     positions = starts - lowest + strides * np.arange(SAMPLES)
     span_bytes = (int(positions.max()) + 1) * itemsize
-    # We may read only ``positions`` of it.
+    # The gaps between the tensors may not be mapped, so read only ``positions`` of this span.
     memory: Any = (ctypes.c_char * span_bytes).from_address(lowest * itemsize)
-    # It must not be a tensor, because a script's dispatch mode would crash if it read all of it.
+    # Use NumPy for the span. A script's dispatch mode would see a tensor, and crash if it read all
+    # of it.
     span = np.frombuffer(memory, dtype=_INTEGERS[itemsize])
     return lambda: torch.from_numpy(span.take(positions))
 

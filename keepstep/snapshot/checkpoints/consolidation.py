@@ -3,6 +3,10 @@ single process.
 
 PURE. Shards become whole arrays. Names that only some ranks have are collected. Of a value that
 differs between ranks, the first is used. A DeepSpeed engine gives the tree of its module.
+
+A *part* is an object that the script has passed to ``run.restore``. A stage's ``shared`` tree has
+what is equal on all ranks, and its ``own`` state has what only one rank holds. Dicts with a key
+such as SHARDED or SCATTERED are special nodes, which ``state.shards`` defines.
 """
 
 from __future__ import annotations
@@ -57,12 +61,14 @@ class ShardJoiner:
             for rank, stage in enumerate(by_rank)
             if name in stage.own.parts
         }
-        # The framework itself treats rank 0's buffers as the true ones.
+        # ``lead`` names the parts whose buffers the framework copies from rank 0 to all ranks. So
+        # rank 0's are the true ones.
         if name in first.own.lead and self.rank is None:
             local_states = {0: local_states[0]}
 
         halves = []
         if name in first.shared:
+            # The replicas had diverged, so each rank has saved its own copy of the shared state.
             if first.own.has_own_replica:
                 replicas = {rank: stage.shared[name] for rank, stage in enumerate(by_rank)}
             else:
@@ -76,7 +82,9 @@ class ShardJoiner:
     def _join(self, path: tuple[Any, ...], nodes: dict[int, Any]) -> Any:
         """Join the nodes that the ranks have at ``path``. ``nodes`` has them by rank.
 
-        The node of ``rank``, or else the first, is the reference. Other forms are ignored.
+        The node of ``rank``, or else the first, is the reference. Only nodes of the same *form* as
+        the reference can be joined: the same type, and the same shape or length. Others are
+        ignored.
         """
         reference = nodes[self.rank] if self.rank in nodes else next(iter(nodes.values()))
         form = _describe_form(reference)
@@ -93,7 +101,7 @@ class ShardJoiner:
 
         if is_sharded_node(reference):
             return _join_pieces(dotted_name(path), list(alike.values()))
-        if is_flat_node(reference):
+        if is_flat_node(reference):  # shards of a flattened array; FLAT has its real shape
             array = _join_pieces(dotted_name(path), list(children("data").values()))
             return replace(array, spec=replace(array.spec, shape=_parse_shape(reference[FLAT])))
         if is_subclass_node(reference):
@@ -101,9 +109,9 @@ class ShardJoiner:
             self.subclasses.append(f"{dotted_name(path)} ({class_name})")
             return _unwrap_subclass(reference, self._join(path, children("inner")))
         if isinstance(reference, dict):
-            if ARRAY in reference:
+            if ARRAY in reference:  # a JAX array, whose description we drop
                 return self._join(path, children("data"))
-            if SCATTERED in reference:
+            if SCATTERED in reference:  # values that only some ranks hold
                 return self._join_entries(path, children(SCATTERED), keys=None)
             keys = None if self.rank is None else reference
             return type(reference)(self._join_entries(path, alike, keys))
@@ -169,6 +177,7 @@ def _parse_shape(lengths: Sequence[Any]) -> tuple[int, ...]:
 def _join_pieces(name: str, nodes: Sequence[dict[str, Any]]) -> StoredArray:
     """Return the whole array for the ranks' sharded nodes, still unread. Raises StateError."""
     saved = [piece for node in nodes for piece in node["pieces"]]
+    # A piece without an offset is not a box of the whole array.
     if any(offset is None for offset, _ in saved):
         layout = " x ".join(nodes[0]["placements"])
         raise StateError(
@@ -176,6 +185,7 @@ def _join_pieces(name: str, nodes: Sequence[dict[str, Any]]) -> StoredArray:
             "Save the whole tensor in your script"
         )
     shape = _parse_shape(nodes[0][SHARDED])
+    # Some pieces may be empty, so take the size of an element from the largest.
     largest = max((array.spec for _, array in saved), key=lambda spec: spec.size)
     itemsize = largest.size // max(1, math.prod(largest.shape))
     size = math.prod(shape) * itemsize

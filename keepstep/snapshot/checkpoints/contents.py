@@ -3,6 +3,10 @@
 It reads only what is asked for, and returns only verified bytes. Format 1 has no block checksums,
 so the first use of such a file reads all of it. This module loads no NumPy, because servers and
 coordinators use it too.
+
+A checkpoint has two kinds of *parts*: the shared one, which is equal on all ranks, and each rank's
+own. Each file ends with an *index*, which has the checksums of its blocks and the places of its
+arrays.
 """
 
 from __future__ import annotations
@@ -136,7 +140,9 @@ class CheckpointContents:
         if not 0 <= position <= end <= data_end:
             raise StateError(f"{file.name} has no bytes {position} to {end}")
 
-        last_block = self._last_block  # read it once, because another thread may replace it
+        # Many small arrays lie in one block, so the range may begin in the block that was read
+        # last. Read the attribute only once, because another thread may replace it.
+        last_block = self._last_block
         if last_block is not None:
             cached, cached_data = last_block
             if cached.file == file.name and cached.start <= position < cached.start + cached.size:
@@ -187,6 +193,8 @@ class CheckpointContents:
             raise checksum_error(file.name)
         block_sums = bytes(sums)
 
+        # Find the arrays from the safetensors header. That reads the file again, so verify those
+        # bytes against the checksums that we have just computed.
         def read(start: int, size: int) -> memoryview:
             return _join_chunks(self._read_verified(FileExtent(file.name, start, size), block_sums))
 

@@ -72,15 +72,17 @@ def make_scratch_folder(target: Path) -> Iterator[Path]:
 
 @contextmanager
 def _hold_new_folder(folder: Path) -> Iterator[Path]:
-    """Yield a path that stays in ``folder``, even if a job that can write above it swaps it.
+    """Yield a path that leads to ``folder``, even if someone renames or replaces that folder.
 
-    That needs Linux. Raises OSError.
+    A job that can write to its parent could swap it for a link. So we open the folder, and go
+    through its file descriptor. That needs Linux. Raises OSError.
     """
     handle = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     try:
         by_handle = Path(f"/proc/self/fd/{handle}")
         safe_path = by_handle if by_handle.exists() else folder
-        # The folder that we have just made is empty and ours.
+        # We have just made the folder. If it is not empty or not ours, the swap has already
+        # happened.
         if os.listdir(handle) or os.fstat(handle).st_uid != _find_own_uid(safe_path):
             raise PermissionError(
                 f"another user has replaced {folder}. Export into a folder of your own"
@@ -107,6 +109,7 @@ def export_tree(tree: Any, read: ArrayReader, target: Path, format: str) -> None
     with make_scratch_folder(target) as scratch:
         WRITERS[format](tree, read, scratch / "result")
         os.replace(scratch / "result", target)
+    # Every name in a PEFT model begins with BASE. Such an export works, but needs a warning.
     peft_name = next((name for name, _ in iter_named_values(tree) if name.startswith(BASE)), None)
     if peft_name:
         text = (
@@ -193,6 +196,7 @@ def _write_safetensors(tree: Any, read: ArrayReader, path: Path) -> None:
     layout = plan_layout([replace(array.spec, path=name) for name, array in arrays], metadata)
     with path.open("wb") as file:
         file.write(layout.prefix)
+        # Write the arrays in the order in which the layout has placed them.
         for index in sorted(range(len(arrays)), key=layout.offsets.__getitem__):
             _, array = arrays[index]
             file.write(read(array))

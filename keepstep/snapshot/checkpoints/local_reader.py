@@ -125,7 +125,11 @@ class StoredFiles:
         return replicated, [self._load_tree(rank, SectionKind.OWN) for rank in ranks]
 
     def read(self, array: StoredArray) -> memoryview:
-        """Return the bytes of the whole array, in C order. They belong to the caller."""
+        """Return the bytes of the whole array, in C order. They belong to the caller.
+
+        Each piece is a shard, and its box says where it lies in the whole array. Unless the first
+        piece is the whole array, we copy the pieces into a new one.
+        """
         spec = array.spec
         pieces = array.pieces
         if not spec.size:
@@ -138,6 +142,7 @@ class StoredFiles:
 
         itemsize = spec.size // math.prod(spec.shape)
         copies = plan_copies(whole_box(spec.shape), [box for box, _ in pieces])
+        # Check this before we allocate, because a forged shape could ask for any amount of memory.
         distinct_pieces = {piece for _, piece in pieces}
         if sum(self._extent(piece).size for piece in distinct_pieces) < spec.size:
             raise StateError(
@@ -150,7 +155,7 @@ class StoredFiles:
             box, piece = pieces[copy.piece]
             target = whole[copy.target]
             if target.flags.c_contiguous and target.size == piece.spec.size:
-                # The usual shard needs no buffer.
+                # The whole shard fills one contiguous range, so read it straight into its place.
                 self._read_piece(piece, into=target.reshape(-1).data)
             else:
                 shard = np.frombuffer(self._read_piece(piece), np.uint8).reshape(

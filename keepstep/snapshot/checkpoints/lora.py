@@ -44,7 +44,9 @@ def adapter_weight_name(name: str, adapter: str) -> str | None:
 def extract_lora_adapter(state: dict[str, Any], note: str | None) -> LoraAdapter:
     """Return the adapter, with the base model's weights that training changes.
 
-    ``note``: from ``describe_lora_adapters``. Raises StateError.
+    ``state`` is the model's state dict. ``note`` is the JSON that ``describe_lora_adapters`` saved
+    with it: the adapter's name, its config, and under "others" the further weights that differ from
+    the base model. Raises StateError.
     """
     if note is None:
         raise StateError(
@@ -52,6 +54,7 @@ def extract_lora_adapter(state: dict[str, Any], note: str | None) -> LoraAdapter
             "Use another part or format"
         )
     description = json.loads(note)
+    # Batch norm updates its statistics even in a frozen model.
     changing_suffixes: tuple[str, ...] = (".running_mean", ".running_var")
     if description["config"]["bias"] != "none":
         changing_suffixes += (".bias",)

@@ -199,12 +199,14 @@ def merge_shares(
             f"but the group has {world_size} ranks"
         )
     for index, share in enumerate(ordered):
-        # If the nodes divided the shared arrays differently, some may have had no writer.
+        # The nodes divide the shared arrays by their index and count. If they disagree on these,
+        # some arrays may have had no writer.
         if (share.node_index, share.node_count) != (index, len(ordered)):
             raise StateError(
                 f"{len(ordered)} nodes saved a share, but one did so as node {share.node_index} "
                 f"of {share.node_count}"
             )
+        # This checksum covers the description of the replicated state.
         if share.shared_xxh3 != ordered[0].shared_xxh3:
             raise StateError(
                 f"nodes 0 and {index} differ in a part that must be equal on all ranks"
@@ -257,6 +259,7 @@ def parse_manifest(data: bytes) -> CheckpointManifest:
             raise StateError(CHANGED_MANIFEST)
         fields = dict(body)
         fields["files"] = [FileEntry(**entry) for entry in body["files"]]
+        # Format 1 has the descriptions of its trees in the manifest, and later ones in their files.
         inline = None
         if body["format"] == 1:
             own = {rank: SavedTree(**tree) for rank, tree in fields.pop("own").items()}

@@ -59,9 +59,12 @@ def plan_file(
 ) -> FilePlan:
     """Plan a file with the arrays ``specs``.
 
-    ``tied`` maps further paths to one that may be among them. See also CheckpointFileIndex.
+    ``tied`` maps each array that is the same tensor as another one to the path of that original. It
+    is not stored again, but listed in the file that has the original. ``tree`` and ``files`` go
+    into the index: see CheckpointFileIndex.
     """
     layout = plan_layout(specs)
+    # The header will grow by the entry for the index, which moves all arrays back.
     arrays = {
         spec.path: (start + _ENTRY_BYTES, spec.size)
         for spec, start in zip(specs, layout.offsets, strict=True)
@@ -105,6 +108,7 @@ def parse_index(file: FileEntry, data: bytes) -> CheckpointFileIndex:
     data_end = file.bytes - file.index_bytes
     try:
         sums_end = checksums_size(data_end)  # the compressed JSON follows the block checksums
+        # Limit the decompressed size, so that a forged index cannot fill the memory.
         body = json.loads(zlib.decompressobj().decompress(data[sums_end:], LARGEST_MANIFEST))
         arrays = {path: (start, size) for path, (start, size) in body["arrays"].items()}
         for start, size in arrays.values():

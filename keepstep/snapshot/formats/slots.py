@@ -321,8 +321,10 @@ def list_snapshots(
     for rank, slot, path, header in iter_headers(shm, ranks):
         if header.state != COMPLETE:
             continue
-        # Always report a damaged header. That check reads nothing.
+        # Always verify a slot whose header is damaged: that reports the problem without reading any
+        # data.
         verified = not header.valid or (verify(header) if callable(verify) else verify)
+        # Parts that we do not verify count as valid.
         shared_problem, own_problem = _verify_sections(path, header) if verified else (None, None)
         # Both parts may have the same problem.
         problems = dict.fromkeys(problem for problem in (shared_problem, own_problem) if problem)
@@ -399,6 +401,7 @@ def open_slot(shm: Path, rank: int, step: int) -> Iterator[SlotView]:
         if header.complete and header.step == step:
             with map_slot(path, header) as data:
                 yield view_slot(header, data)
+            # No lock keeps the rank from reusing the slot, so check afterward that it has not.
             now = read_header(path)
             if now is None or (now.sequence, now.state) != (header.sequence, COMPLETE):
                 raise StateError(

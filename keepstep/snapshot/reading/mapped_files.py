@@ -48,7 +48,11 @@ class MappedFile:
         return mmap.mmap(self._fd, 0, access=mmap.ACCESS_COPY)
 
     def read(self, ranges: Sequence[ArrayRange]) -> Iterator[memoryview]:
-        """Yield the bytes of each range. Raises StateUnavailable, also after the last one."""
+        """Yield the bytes of each range.
+
+        Raises StateUnavailable, even after the last range: only then do we check that the slot was
+        not overwritten meanwhile.
+        """
         try:
             memory = self.mapped()
             view = memoryview(memory)
@@ -57,7 +61,7 @@ class MappedFile:
         except (OSError, ValueError, StateError) as error:
             raise StateUnavailable(f"restore: cannot read {self._name}: {error}") from error
         for path, start, size in ranges:
-            # No range fits into a missing array.
+            # A missing array gets the size -1, so that every range of it fails the check.
             array_start, array_size = self._places.get(path, (0, -1))
             if start + size > array_size:
                 raise StateUnavailable(

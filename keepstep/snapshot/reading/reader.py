@@ -3,6 +3,9 @@
 It is in the slots of the rank's node, or in a folder of copies, such as a staged checkpoint.
 Its arrays are SavedArrays, which are read later. Any mismatch with the saved description raises
 StateError.
+
+A slot has two parts: the *shared* state, which is equal on all ranks, and the rank's *own*. After a
+*resize*, the state was saved by another number of ranks, the *old* ranks.
 """
 
 from __future__ import annotations
@@ -73,8 +76,9 @@ class OldRankTrees(LazyList):
         return self._files.get(old_rank) or RemoteArraySource(self._remote_copies, old_rank)
 
     def summaries(self) -> list[OldRankSummary]:
-        """Return the summary of each old rank."""
-        # A job on one node has all slots here, and no relay to ask.
+        """Return the summary of each old rank: a few checksums, and where its shards lie."""
+        # A job on one node has all slots here, and no other node to ask. So compute the summaries
+        # ourselves.
         if len(self._local_slots) == self._count:
             summaries = []
             for old_rank, tree in enumerate(self):
@@ -94,6 +98,7 @@ class OldRankTrees(LazyList):
                     self._add_tree(rank, self._describe_local(rank))
             remote = [rank for rank in unread if rank not in self._local_slots]
             if remote:
+                # This special range asks for a rank's tree without the bytes of its arrays.
                 requests = [(rank, *DESCRIPTION) for rank in remote]
                 for rank, description in zip(
                     remote, self._remote_copies.ask(requests), strict=True
@@ -161,10 +166,12 @@ def open_copies(
 ) -> RestoredState:
     """Open a folder of copies that the agent has verified. Raises StateError and OSError.
 
-    If the folder may mix copies from different numbers of ranks, ``saved_by`` says which count.
-    For ``progress``, see OldRankTrees.
+    If the folder may mix copies from different numbers of ranks, ``saved_by`` is the number whose
+    copies to use. After a resize, the result has the trees of all old ranks instead of ``own``.
+    ``progress`` is called whenever one of those has been read.
     """
     copies = list_copies(shm, folder, saved_by)
+    # Only complete copies have the shared part. The others hold just a rank's own part.
     complete_copies = [(path, header) for path, header in copies.items() if header.complete]
     if not complete_copies:
         raise StateError(f"{shm / folder} lacks the state that all ranks share")

@@ -38,6 +38,7 @@ def list_copies(shm: Path, folder: str, world_size: int | None) -> dict[Path, Sl
 
     With ``world_size``, return only those that so many ranks saved. Raises OSError.
     """
+    # The agent keeps links to a staged checkpoint if a later stage of the job needs it.
     links_folder = NodeFiles(shm).held(folder)
     # A file in the folder itself wins over a link of the same name.
     paths = {
@@ -50,6 +51,7 @@ def list_copies(shm: Path, folder: str, world_size: int | None) -> dict[Path, Sl
         header = read_header(path)
         if header is None or not header.valid:
             continue
+        # OWN_ONLY is a finished copy that has only the rank's own part.
         if header.state in (COMPLETE, OWN_ONLY) and world_size in (None, header.world_size):
             copies[path] = header
     return copies

@@ -5,6 +5,9 @@ what may differ between ranks. One of them can then stand for all. ``elastic.ada
 decides the same for such a sample as for all ranks, and summaries locate the other shards.
 
 Computing the shards from a mesh instead would not fit JAX or uneven layouts.
+
+The values that may differ between ranks, such as random generators, are called *free*. A *box* is
+the offset and shape of a shard's piece within the whole array.
 """
 
 from __future__ import annotations
@@ -43,12 +46,14 @@ def summarize_rank(rank: int, tree: dict[str, Any]) -> tuple[OldRankSummary, dic
     free_checksums = []
     stages = list_local_states(tree)
     for generator_names, own in stages:
-        # These parts may differ between ranks, so only their names belong to the form.
+        # Random generators may differ between ranks, and so may the ``lead`` parts, which all ranks
+        # take from rank 0. So only their names belong to the form.
         free_parts = {
             name: part
             for name, part in own.parts.items()
             if name in generator_names or name in own.lead
         }
+        # A resize fails if a rank has any of these fields, so the sample must include such a rank.
         refused_keys = [key for key in own.tree() if ON_RESIZE.get(key, "refuse") == "refuse"]
         fixed_parts = outline.build(own.parts | dict.fromkeys(free_parts))
         form.append((list(free_parts), own.lead, list(own.random), refused_keys, fixed_parts))
@@ -139,8 +144,10 @@ class OldRankSample:
     ) -> None:
         """Give the shards in ``joined`` the pieces of the old ranks outside the sample too.
 
-        It was joined from ``trees``, those of ``ranks``. ``holder`` returns where an old rank's
-        arrays can be read. Raises StateUnavailable.
+        ``trees`` has the state of the sampled ranks, and ``joined`` was merged from it. A
+        *representative* is the sampled rank that stands for all ranks of its form. They have the
+        same pieces in other boxes, and their summaries list those boxes. ``holder`` returns where
+        an old rank's arrays can be read. Raises StateUnavailable.
         """
 
         @cache
@@ -154,6 +161,7 @@ class OldRankSample:
 
         locations: dict[SavedArray, ShardLocations] = {}
         for representative in self._ranks_by_representative:
+            # Summarize it again to learn the index of each piece's box, which is not sent.
             summary, pieces = summarize_rank(representative, trees[representative])
             if summary != self._summaries[representative]:
                 raise StateUnavailable(

@@ -70,9 +70,11 @@ def _queue_copies(parts: SectionCopies, devices: set[torch.device], is_locked: b
     for arrays, copier in parts:
         part_start = len(result)
         result += arrays
+        # ``find_missing`` leaves out the frozen tensors that the slot already holds.
         for i, target in copier.find_missing(arrays).items():
             if getattr(arrays[i], "device", None) in devices:
-                # torch would apply a pending negation on the host, before the bytes arrive.
+                # Resolve a lazy negation or conjugation on the device. Otherwise torch would apply
+                # it on the host, before the bytes have arrived.
                 result[part_start + i] = target.copy_(
                     arrays[i].resolve_neg().resolve_conj(), non_blocking=is_locked
                 )
@@ -186,6 +188,7 @@ class PageLock:
             return
         self.is_locked = True
         finalizer = weakref.finalize(self, _unlock, vendor, address, memory, device, os.getpid())
+        # Unlock when this object is freed, but not at the exit of the process.
         finalizer.atexit = False
         memory.madvise(mmap.MADV_DONTFORK)  # drivers differ in whether a fork inherits locked pages
 

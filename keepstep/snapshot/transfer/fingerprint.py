@@ -45,6 +45,7 @@ def fingerprint_tensors(tensors: Mapping[int, torch.Tensor]) -> dict[int, Hashab
             continue
         remaining_sums = iter(sums)
         for index, chunks in chunks_by_index.items():
+            # The sums follow the order of memory, so the strides belong to the fingerprint too.
             fingerprints[index] = (tensors[index].stride(), *islice(remaining_sums, len(chunks)))
     return fingerprints
 

@@ -41,12 +41,14 @@ class FrozenArrayDetector:
         ``fingerprint`` is the one that was taken on its device, if any.
         """
         last_content, last_fingerprint = self._last_observed.get(path, (None, None))
-        # Once is not enough: the script may write between fingerprint and download.
+        # Trust a fingerprint to stand for a content only after two snapshots in a row have seen
+        # that pair. The script may write between the fingerprint and the download.
         if (last_content, last_fingerprint) == (content, fingerprint):
             self._confirmed[path] = content, fingerprint
         self._last_observed[path] = content, fingerprint
         if last_content == content:
             self.paths.add(path)
+        # If the array has moved in the image, its checksums differ without any change.
         elif last_content is not None and last_content.place == content.place:
             self.paths.discard(path)
             self.changing.add(path)

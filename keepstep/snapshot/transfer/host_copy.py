@@ -6,6 +6,10 @@ in the CPU cache, so copying and hashing together take little longer than copyin
 A large array that has never changed is compared with the target instead, and only blocks that
 differ are written. On an accelerator, its fingerprint is compared. Both happen at every copy, and
 both repair a damaged target.
+
+The *image* is the safetensors file in the mapped memory. A *frozen* array is a large one that has
+never changed. A *fingerprint* is a checksum that is computed on the accelerator, and an array's
+*content* is the checksums of its bytes in the image.
 """
 
 from __future__ import annotations
@@ -154,6 +158,8 @@ class ArrayCopier:
         self._already_in_image = set()
         for large in frozen_on_device:
             if large.index in self._fingerprints:
+                # A known fingerprint tells us the tensor's content. The image holds the tensor if
+                # the last copy has left that same content there.
                 content = self._frozen.content_of(large.path, self._fingerprints[large.index])
                 if content is not None and content == self._image_contents.get(large.index):
                     self._already_in_image.add(large.index)
@@ -162,10 +168,12 @@ class ArrayCopier:
     def copy(self, arrays: Sequence[Any]) -> bytes:
         """Copy the arrays. Return the checksums of the image's blocks.
 
-        A tensor that the image holds already may be a meta tensor. Then this raises OSError if the
-        image's copy is damaged.
+        It skips the frozen tensors that ``find_missing`` has found in the image, and copies them
+        after all if the image's bytes turn out to be damaged. The caller may pass a meta tensor for
+        a skipped one. Such damage then raises OSError.
         """
         torch = sys.modules.get("torch")
+        # Take what ``find_missing`` has left for us. It is valid for only one copy.
         skipped = {i for i in self._already_in_image if not arrays[i].is_cpu}
         fingerprints = self._fingerprints
         self._already_in_image = set()
@@ -185,6 +193,7 @@ class ArrayCopier:
                 ]
                 sums, contents = self._fill_image(repairs, skipped - damaged)
         self._image_contents = contents
+        # From these contents, the detector learns which arrays are frozen.
         for large in self._large_arrays:
             if large.index in contents:
                 self._frozen.observe(
@@ -233,7 +242,12 @@ class ArrayCopier:
         return ArrayContent((large.start, large.end), middle + head + tail)
 
     def _copy_large(self, large: _LargeArray, array: Any, checksums: _ImageChecksums) -> None:
-        """Copy one array block by block, and hash each block while it is in the CPU's cache."""
+        """Copy one array block by block, and hash each block while it is in the CPU's cache.
+
+        If the array is its own target, a download has already put it there. If it is not contiguous
+        on the host, its library copies it as a whole. In both cases, the loop only hashes. An array
+        that may be frozen is compared first, and only the blocks that differ are written.
+        """
         source_address = None  # it stays None if the array is in the image before the loop
         if array is not large.view:
             source_address = plain_address(array)

@@ -45,10 +45,12 @@ def count_fitting_slots(shm: Path, size: int, local_ranks: int) -> int:
     """
     node_bytes = size * max(1, local_ranks)
     missing_bytes = SLOTS * node_bytes - _count_slot_bytes(shm)
+    # Other jobs may keep copies of their snapshots on this machine. Ask for that memory first.
     reclaim_memory(shm, missing_bytes * MARGIN)
     slots = min(SLOTS, int(_capacity_bytes(shm) // node_bytes))
+    # Without any slot, the job would fail. So for one slot, count cached files as free too.
     if slots == 0 and _capacity_bytes(shm, evict=True) >= node_bytes:
-        return 1  # without any slot, the job would fail
+        return 1
     return slots
 
 
@@ -59,11 +61,12 @@ def check_parity_capacity(shm: Path, sizes: Mapping[int, int], parity: int) -> N
     checkpoint. Without parity, only the loss of a node does.
     """
     files = NodeFiles(shm)
-    slot_bytes = 0
+    missing_slot_bytes = 0
     for rank, size in sizes.items():
         existing = [slot for slot in range(SLOTS) if files.snapshot(rank, slot).exists()]
-        slot_bytes += size * max(0, 2 - len(existing))
-    wanted = (slot_bytes + parity) * MARGIN
+        missing_slot_bytes += size * max(0, 2 - len(existing))
+    wanted = (missing_slot_bytes + parity) * MARGIN
+    # This asks the holders of other jobs' copies for memory, and returns the free bytes.
     missing = wanted - reclaim_memory(shm, wanted)
     if missing > 0:
         remedy = f"Enlarge shared memory ({shm.parent}) and the memory limit, or use more nodes"

@@ -76,16 +76,20 @@ class SnapshotInterval:
         step_s = median(self._step_times)
         every = smallest_interval(stall_s, step_s * SHARE)
         if every > 1 and step_s > 0:
-            # Once steps are skipped, each snapshot needs two sketches of its own.
+            # Verification samples the state at each snapshot, and again after the next step. With a
+            # snapshot at every step, one sample serves both. Once steps are skipped, each snapshot
+            # needs two of its own, so that cost counts too.
             stall_s += median(self._sketch_times or [0.0])
             # Aim for the lower share, as long as snapshots stay close together.
             relaxed = min(smallest_interval(stall_s, step_s * LOW_SHARE), int(SHORT_GAP_S / step_s))
             every = max(smallest_interval(stall_s, step_s * SHARE), relaxed)
+        # With so few measurements, one slow snapshot must not lengthen the interval.
         if len(self._stall_times) < FEWEST_STALLS:
             every = min(every, self.every)
         if self._is_agreed:
             return every
-        return 1 << (every - 1).bit_length()  # rounded up to a power of two
+        # Each rank decides alone. Round up to a power of two, so that their steps still coincide.
+        return 1 << (every - 1).bit_length()
 
 
 def smallest_interval(stall: float, allowed: float) -> int:

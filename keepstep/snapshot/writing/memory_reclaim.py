@@ -1,5 +1,7 @@
 """Takes memory back from the copy holders on this machine, before a job does without it.
 
+A *copy holder* keeps the snapshots of another machine's job in this machine's memory. The protocol:
+
     job: the bytes that it wants free
     -> holder: closes the connection, at once if that many are free, or else when its copy is gone
 
@@ -39,6 +41,7 @@ def reclaim_memory(shm: Path, wanted: float) -> int:
     if free >= wanted:
         return free
     with contextlib.ExitStack() as stack, selectors.DefaultSelector() as holders:
+        # Try every address that a holder may listen on. Most of them have none.
         for address in ADDRESSES:
             with contextlib.suppress(OSError):
                 holder = stack.enter_context(socket.socket(socket.AF_UNIX))
@@ -54,6 +57,7 @@ def reclaim_memory(shm: Path, wanted: float) -> int:
 def _await_free_bytes(shm: Path, wanted: float, holders: selectors.BaseSelector) -> None:
     """Wait until enough bytes are free, all holders have answered, or our time to wait is spent."""
     begun = time.monotonic()
+    # All recent waits share WAIT_S, so that a stuck holder cannot slow down every step.
     _waits[:] = [(start, seconds) for start, seconds in _waits if start > begun - WINDOW_S]
     deadline = begun + WAIT_S - sum(seconds for _, seconds in _waits)
     if deadline <= begun:

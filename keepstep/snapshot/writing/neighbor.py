@@ -41,7 +41,11 @@ class NeighborSender:
         self._lock = threading.Lock()
 
     def send(self, message: bytes) -> None:
-        """Send one snapshot's own state, unless the previous one is still on its way."""
+        """Send one snapshot's own state, unless the previous one is still on its way.
+
+        Without a connection, the message waits in the backlog, and the first such message starts a
+        thread that connects. For a while after a failure, messages are dropped.
+        """
         with self._lock:
             if self._socket is not None:
                 self._send_message(self._socket, message)
@@ -70,6 +74,7 @@ class NeighborSender:
             self._backlog.clear()
 
     def _send_message(self, connection: socket.socket, message: bytes) -> None:
+        """Finish the previous message, and begin this one. Drop it if the previous one is stuck."""
         try:
             if self._flush(connection, 0.0):
                 self._unsent = memoryview(message)

@@ -3,6 +3,9 @@
 ``TreeOutline.read`` returns None unless the known skeleton reproduces the tree exactly, with the
 same array types, shapes and layouts. It keeps only the structure of earlier trees, so replaced
 leaves are noticed.
+
+A *skeleton* is the tree as JSON, without its arrays and scalars. A *reader* is a function that
+checks one node's structure, and adds its leaves to the lists ``arrays`` and ``scalars``.
 """
 
 from __future__ import annotations
@@ -51,12 +54,13 @@ def _build_reader(node: Any) -> _LeafReader:
     if isinstance(node, list):
         return _build_sequence_reader(list, node)
     ((tag, body),) = node.items()  # ``state.tree`` defines the tags of a skeleton
-    if tag == "a":
+    if tag == "a":  # an array
         return _read_array
-    if tag == "v":
+    if tag == "v":  # a scalar
         return _read_scalar
-    if tag == "t":
+    if tag == "t":  # a tuple
         return _build_sequence_reader(tuple, body)
+    # All other tags are mappings, whose body has [key, node] pairs.
     if any(key == SHARDED for key, _ in body):
         return _build_shard_reader(dict(body))
     return _build_mapping_reader(MAPPINGS[tag], body)
@@ -112,7 +116,8 @@ def _build_sequence_reader(cls: Any, nodes: Sequence[Any]) -> _LeafReader:
 def _build_mapping_reader(cls: Any, items: Sequence[tuple[Any, Any]]) -> _LeafReader:
     """Return the reader for a mapping with these (key, skeleton) items, in this order.
 
-    It also takes a ``PackedArrays`` that stands for such a mapping.
+    The reader also takes a ``PackedArrays``, which stands for a mapping of arrays that is slow to
+    build. Two of those with the same ``form`` have the same structure.
     """
     keys = [key for key, _ in items]
     key_types = list(map(type, keys))
@@ -121,8 +126,8 @@ def _build_mapping_reader(cls: Any, items: Sequence[tuple[Any, Any]]) -> _LeafRe
     last_packed_form: list[Any] = []  # that of the last ``PackedArrays`` that fitted, if any
 
     def read_packed(value: PackedArrays, arrays: list[Any]) -> bool:
-        # Check each form only once: unpacked, it must fit and give the same arrays in the same
-        # order.
+        # Unpacking is slow, so check each form only once. The unpacked mapping must fit, and have
+        # the same arrays in the same order.
         if last_packed_form != [value.form]:
             unpacked: list[Any] = []
             if not read(value.unpack(), unpacked, []):

@@ -1,4 +1,9 @@
-"""Plans what a rank writes into each part of a slot, and where. PURE."""
+"""Plans what a rank writes into each part of a slot, and where. PURE.
+
+A slot has two parts: the *shared* state, which is equal on all ranks, and the rank's *own*. Each
+has its arrays, and a *description* in JSON. A *tied* array is the same tensor as an earlier one,
+and is stored only once. A *frozen* array is a large one whose bytes do not change.
+"""
 
 from __future__ import annotations
 
@@ -71,9 +76,10 @@ class SlotPlan:
     ) -> tuple[bytes, bytes]:
         """Return the descriptions of both parts.
 
-        Until ``settle``, the own one lists all arrays that the copy may find frozen. It lists those
-        of the shared part too: ranks learn them at different steps, and a shared part must be equal
-        on all nodes.
+        The own one ends with the list of frozen arrays, which only the copy can find. So for now it
+        lists all that may be frozen, and ``settle`` shortens the list later. It includes those of
+        the shared part: ranks learn them at different steps, and a shared part must be equal on all
+        nodes.
         """
         maybe_frozen = [
             path
@@ -118,8 +124,9 @@ def plan_section(
     our_indices = tuple(i for i, spec in enumerate(specs) if part_by_path.get(spec.path) == part)
     our_specs = tuple(specs[i] for i in our_indices)
 
-    # The JSON object stays open, because each snapshot appends its scalars.
+    # The description lists all arrays of the tree, also those that other ranks write.
     tied_paths = {specs[i].path: specs[original].path for i, original in tied.items()}
+    # The JSON object stays open, because each snapshot appends its scalars.
     text = f'{{"skeleton":{json.dumps(skeleton)},"leaves":{json.dumps(specs_to_json(specs))}'
     text += f',"tied":{json.dumps(tied_paths)}'
     plan = SectionPlan(

@@ -1,4 +1,8 @@
-"""One slot as its rank sees it: memory that it reserves, maps and fills."""
+"""One slot as its rank sees it: memory that it reserves, maps and fills.
+
+A slot has a header and two parts: the *shared* state, which is equal on all ranks, and the rank's
+*own*. Each part has its arrays and a description. A slot without a file has the header NOTHING.
+"""
 
 from __future__ import annotations
 
@@ -60,9 +64,10 @@ class SlotFile:
         return self.exists and not os.access(self._name, os.F_OK)
 
     def recreate(self) -> None:
-        """Copy a removed slot into a new file.
+        """Copy a slot whose file was deleted into a new file. Our mapping still has its bytes.
 
-        Give it up if it was never mapped, or if memory is too small for both. Raises OSError.
+        Give the slot up if it was never mapped, or if memory is too small for both copies. Raises
+        OSError.
         """
         old_memory = self.memory
         size = self.capacity
@@ -96,10 +101,12 @@ class SlotFile:
         if self.memory is None or self.capacity < size:
             took_memory = self._map(size)
         assert self.memory is not None
+        # A device can copy asynchronously only into page-locked memory.
         if devices and self._page_lock is None:
             self._page_lock = PageLock(self.memory, next(iter(devices)))
             took_memory = True
         if self._plan is not plan:
+            # The slot gets a new layout, so readers must no longer use what it holds.
             _WORD.pack_into(self.memory, AT_STATE, WRITING)
             shared_size, own_size = plan.sizes
             self._copiers = (
@@ -144,6 +151,7 @@ class SlotFile:
             old_size = os.fstat(fd).st_size
             self.capacity = max(old_size, padded_size(size))
             if self.capacity > old_size:
+                # Reserve the memory now. Otherwise a full /dev/shm would cause SIGBUS at a write.
                 os.posix_fallocate(fd, 0, self.capacity)
             populate = getattr(mmap, "MAP_POPULATE", 0)  # saves page faults
             self.memory = mmap.mmap(fd, self.capacity, mmap.MAP_SHARED | populate)
@@ -179,6 +187,7 @@ class SlotFile:
             copier.copy(part) for copier, part in zip(self.copiers, arrays, strict=True)
         )
         shared_text, own_text = texts
+        # The own description lists the frozen arrays, which the copy has only now found.
         own_text = plan.settle(own_text)
         _, shared_place = header.shared_sections()
         _, own_place = header.own_sections()

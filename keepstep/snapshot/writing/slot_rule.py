@@ -1,6 +1,9 @@
 """PURE: which slots a rank may overwrite while the agents run rounds.
 
-For those, see ``workers.replication.round_rules``.
+In a *round*, the agents make a large snapshot the *safe* step: all ranks have it, and parity
+protects it. See ``workers.replication.round_rules``. Their *verdict* has that step as ``safe``. It
+also has ``agreed``, a step that all ranks have but that may still lack parity, and ``next``, the
+first step that may become safe. ``first_pending`` is the first such step after ``safe``.
 
 A rank holds the safe step, its pinned step, and its pending step: the one that a round may make
 safe. So the ranks always have a step in common, however late each one sees a verdict.
@@ -33,9 +36,10 @@ def is_behind(verdict: RoundVerdict, step: int, every: int) -> bool:
 
 
 def wants_snapshot(headers: Sequence[SlotHeader], verdict: RoundVerdict, step: int) -> bool:
-    """Whether a snapshot of ``step`` can serve a round.
+    """Whether a snapshot of ``step`` is of use.
 
-    Until the rank holds a safe step, its second slot is free to serve a restart.
+    A round needs one pending step from each rank, so a second one is useless to it. But until the
+    rank holds a safe step, its second slot is free, and a newer snapshot there can serve a restart.
     """
     holds_older = any(header.complete and header.step < verdict.first_pending for header in headers)
     if step < verdict.next:
@@ -67,7 +71,8 @@ def list_free_slots(headers: Sequence[SlotHeader], verdict: RoundVerdict) -> lis
     older_steps = [
         header.step for header in headers if header.complete and header.step < verdict.first_pending
     ]
-    # Without the safe step, as before the first round, keep the oldest: the ranks may share it.
+    # If the rank does not hold the safe step, as before the first round, keep its oldest step
+    # instead. That may be the only one that all ranks have.
     safe_step = verdict.safe if verdict.safe in older_steps else min(older_steps, default=None)
     kept_steps = safe_step, pending_step(headers, verdict)
     is_held = [

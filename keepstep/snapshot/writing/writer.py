@@ -7,6 +7,10 @@
 - The ranks of a node divide the shared arrays among themselves, so that their slots of one step
   together hold one copy.
 - Memory is reserved before use, so that a full /dev/shm raises OSError instead of causing SIGBUS.
+
+A *large* snapshot was copied in the background, or is too big to send to the next node. It is
+*safe* only after a round of the agents. A *pin* keeps a snapshot until its checkpoint is written. A
+*cleaner* is another program that deletes files in /dev/shm.
 """
 
 from __future__ import annotations
@@ -107,9 +111,11 @@ class SnapshotWriter:
 
     def verdict(self) -> RoundVerdict | None:
         """Return what the agents' rounds have settled, or None if this rank takes part in none."""
+        # If a cleaner has removed the verdict's file, the last one still holds.
         verdict = self._rounds.verdict() or self._verdict
         self._verdict = verdict
-        # If we hold a large snapshot and the agent runs rounds, the first verdict is yet to come.
+        # We hold a large snapshot, and the agent runs rounds: it has a bell, a pipe that wakes it.
+        # So the first verdict is yet to come. Wake the agent, and act as if no step were safe.
         if (
             verdict is None
             and any(slot.header.large for slot in self._slots)
@@ -132,14 +138,16 @@ class SnapshotWriter:
             return
         # If the cleaner is still at work, the next step tries again.
         with contextlib.suppress(OSError):
-            # If memory is short, the oldest frees some.
+            # Begin with the oldest. If memory is short, ``recreate`` gives that one up, which frees
+            # memory for the newer ones.
             for slot in sorted(self._slots, key=lambda slot: slot.header.sequence):
                 if slot.is_removed:
                     slot.recreate()
+            # This file tells the agent that the slots are new files.
             NodeFiles(self._shm).slots_replaced().touch()
         self.newest = max(self.list_steps(), default=0)
         if self.verdict() is not None:
-            self._rounds.ring()
+            self._rounds.ring()  # wake the agent, so that its rounds see the slots again
 
     def _await_folder(self) -> bool:
         """Wait for the agent to replace a removed folder. Return whether it exists, and is ours.
@@ -172,13 +180,16 @@ class SnapshotWriter:
     def accepts_snapshot(self, step: int, pin: bool, is_last: bool = False) -> bool:
         """Whether a snapshot of ``step`` is of use and has a slot. ``pin``: it is for a checkpoint.
 
-        A last snapshot, or a checkpoint's without memory for a third slot, may wait until a round
-        has compared the ranks' steps.
+        Without rounds, any free slot will do. With rounds, an ordinary snapshot is skipped unless
+        it is of use and a slot is free now. A last snapshot, or one for a checkpoint, must not be
+        skipped lightly. So it may wait until a round has compared the ranks' steps, which frees a
+        slot.
         """
         verdict = self.verdict()
         if verdict is None or self.limit < 2:  # rounds need two slots
             return self._choose_slot(pin) is not None
         self._refresh_headers()
+        # A rank has only one pin. While that is in use, ``pin`` has no effect.
         may_wait = is_last or (pin and not self._has_pinned_slot())
         if not may_wait:
             is_wanted = slot_rule.wants_snapshot(self._headers(), verdict, step)
@@ -200,7 +211,8 @@ class SnapshotWriter:
     ) -> SnapshotDraft | None:
         """Lay out the state of ``step``, and choose its slot.
 
-        ``shared`` is equal on all ranks, ``own`` belongs to this rank.
+        ``shared`` is equal on all ranks, ``own`` belongs to this rank. ``large`` makes the snapshot
+        a large one, whatever its size.
 
         ``pin`` protects the slot until an agent unpins it, but has no effect while another slot is
         pinned. Returns None if no slot is free (see ``limit``). Raises StateError for a value that
@@ -211,6 +223,7 @@ class SnapshotWriter:
         plan, shared_leaves, own_leaves = self._read_state(shared, own)
         shared_arrays, shared_scalars = shared_leaves
         own_arrays, own_scalars = own_leaves
+        # Take only this rank's portion of the shared arrays.
         arrays = [shared_arrays[i] for i in plan.shared.indices]
         arrays += [own_arrays[i] for i in plan.own.indices]
         texts = plan.describe(shared_scalars, own_scalars)
@@ -218,10 +231,14 @@ class SnapshotWriter:
         shared_text_size = checksums_size(shared_size) + len(texts[0])
         own_text_size = checksums_size(own_size) + len(texts[1])
         slot_bytes = padded_size(HEADER + shared_size + own_size + shared_text_size + own_text_size)
-        if slot_bytes - SPARE > self.size:  # the state has outgrown the admitted size
+        # ``_admit`` checks how many slots of this size fit into memory. A slot has SPARE extra
+        # bytes, so a little growth needs no new check.
+        if slot_bytes - SPARE > self.size:
             self._admit(slot_bytes)
         slot = self._choose_slot(pin)
-        if slot is not None and not slot.exists:  # other processes may have taken memory since
+        # Check again before we create a slot, because other processes may have taken memory since.
+        # That may lower ``limit``, so choose again too.
+        if slot is not None and not slot.exists:
             self._admit(max(slot_bytes, self.size))
             slot = self._choose_slot(pin)
         if slot is None:
@@ -243,6 +260,7 @@ class SnapshotWriter:
             own_xxh3=0,
         )
         is_too_large_to_send = self._neighbor is not None and header.own_bytes > MAX_BYTES
+        # Once any rank's state is large, all ranks take part in rounds.
         large = large or is_too_large_to_send or self.verdict() is not None
         return SnapshotDraft(slot, replace(header, large=large), plan, arrays, texts)
 
@@ -265,7 +283,7 @@ class SnapshotWriter:
         draft.slot.complete(draft.header.pinned)
         self._large_snapshot_devices = draft.devices if draft.header.large else None
         if draft.header.large:
-            self._rounds.ring()
+            self._rounds.ring()  # wake the agent for a round
         elif self._neighbor is not None:
             self._neighbor.send(draft.slot.own_message())
         self.newest = draft.header.step
@@ -279,7 +297,8 @@ class SnapshotWriter:
         self.size = size
         newest = self._refresh_and_find_newest()
         fitting = count_fitting_slots(self._shm, size, self._place.local_world_size)
-        # However full memory gets, the rank can reuse its newest slot.
+        # However full memory gets, the rank can overwrite its newest slot if that is big enough.
+        # Then at least one slot fits.
         can_reuse = newest is not None and padded_size(newest.header.end) >= size - SPARE
         fewest = 1 if can_reuse else 0
         self.limit = min(self.limit, max(fewest, fitting))
@@ -311,9 +330,13 @@ class SnapshotWriter:
         """Give a large state a third slot from shortly before a checkpoint until that is written.
 
         Call it between snapshots.
+
+        Rounds keep two slots busy, so the checkpoint's pinned snapshot needs a third. A thread
+        creates and frees it, so that no step waits for its memory.
         """
         if self._large_snapshot_devices is None or self._plan is None:  # the state is not large
             return
+        # With fewer than two slots, the rank takes part in no rounds.
         if self.limit < 2 or self._third_slot.is_busy:
             return
         self._refresh_headers()
@@ -325,7 +348,8 @@ class SnapshotWriter:
                 self._third_slot.free(free_slots[0])
         elif existing == SLOTS - 1:
             with contextlib.suppress(OSError):
-                # Count again, because parity has taken its memory by now.
+                # Count again how many slots fit, because the agents have reserved memory for parity
+                # since the first count.
                 fitting = count_fitting_slots(self._shm, self.size, self._place.local_world_size)
                 self.limit = max(existing, fitting)
             if self.limit == SLOTS:
@@ -354,7 +378,8 @@ class SnapshotWriter:
     def force_free_slot(self) -> None:
         """Wait for a free slot.
 
-        If none comes, give up the newest unpinned snapshot, or else the oldest pinned one.
+        If none comes, give up the newest unpinned snapshot, or else the oldest pinned one. Call it
+        only for the final state of a stage, which matters more than any of them.
         """
         deadline = time.monotonic() + HELD_WAIT_S
         while self._choose_slot(pin=True) is None and time.monotonic() < deadline:
@@ -411,8 +436,9 @@ class SnapshotWriter:
     def _find_best_slot(self, pin: bool) -> SlotFile | None:
         """Return the best slot to overwrite or create, without waiting.
 
-        Existing slots have warm memory, so a third one is created only for a pin.
-        If only one fits, it is used for checkpoints.
+        With rounds, ``slot_rule`` decides. Otherwise we prefer an existing slot, because its memory
+        is warm. So a third one is created only while a slot is pinned. If only one slot fits, we
+        overwrite the only snapshot, and so do that only for a checkpoint.
         """
         if self.limit == 0:
             return None
@@ -434,7 +460,10 @@ class SnapshotWriter:
     def _read_state(
         self, shared: Any, own: Any
     ) -> tuple[SlotPlan, tuple[list[Any], list[Any]], tuple[list[Any], list[Any]]]:
-        """Return the layout, then the (arrays, scalars) of the shared and of the own part."""
+        """Return the layout, then the (arrays, scalars) of the shared and of the own part.
+
+        Planning is slow, so we keep the last plan as long as the state has the same structure.
+        """
         if self._plan is not None:
             shared_leaves = self._plan.shared.read(shared)
             own_leaves = self._plan.own.read(own)

@@ -27,9 +27,11 @@ def decode_cursor(kind: str, cursor: str, shape: tuple[type, ...]) -> CursorKey:
     ``shape``.
     """
     try:
+        # ``encode_cursor`` strips the padding of base64, so put it back.
         padded = cursor.encode("ascii") + b"=" * (-len(cursor) % 4)
         made_for, *key = json.loads(base64.b64decode(padded, altchars=b"-_", validate=True))
     except (ValueError, TypeError, binascii.Error):
+        # Malformed text gets the same error below as a cursor of another list.
         made_for = None
         key = []
     if made_for != kind or tuple(map(type, key)) != shape or not all(map(_is_storable, key)):

@@ -36,12 +36,15 @@ def copy_database(source: Engine, target: Engine) -> int:
     Raises SchemaMismatchError, also if ``target`` has tables of KeepStep; Unavailable.
     """
     with read_transaction(source) as reader, write_transaction(target) as writer:
+        # Read all tables as of one moment. A transaction of SQLite does that by default.
         if reader.dialect.name == "postgresql":
             reader.execute(text("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
             disable_timeouts(reader)
+        # Run the migrations on the target, up to the source's revision.
         schema.create_schema(writer, schema.read_revision(reader))
-        # Our definitions do not fit an older schema, so ask a database for its tables. Prefer the
-        # target if it is a SQLite file, because that holds no tables of other programs.
+        # Our table definitions do not fit an older schema, so read the definitions from one of the
+        # two databases. Prefer the target if it is a SQLite file, because that holds no tables of
+        # other programs.
         tables = MetaData()
         tables.reflect(
             writer if writer.dialect.name == "sqlite" else reader,
@@ -52,7 +55,8 @@ def copy_database(source: Engine, target: Engine) -> int:
 
 def _copy_table(table: Table, reader: Connection, writer: Connection) -> int:
     """Copy a table's rows and its id counter. Return the number of rows."""
-    writer.execute(delete(table))  # a migration may have added rows
+    # The migrations that created the target's tables may have added rows, such as the lease.
+    writer.execute(delete(table))
     count = 0
     result = reader.execute(select(table).execution_options(yield_per=BATCH))
     for rows in result.mappings().partitions():
@@ -66,9 +70,10 @@ def _copy_table(table: Table, reader: Connection, writer: Connection) -> int:
 
 
 def _read_last_id(connection: Connection, table: Table) -> int | None:
-    """Return the highest id that the table ever gave out.
+    """Return the highest id that the table ever gave out, even if that row is deleted.
 
-    Readers remember ids, so those of deleted rows must not come back.
+    Readers of a table remember the last id that they saw. They would miss a new row that reused the
+    id of a deleted one.
     """
     if connection.dialect.name == "postgresql":
         query = "SELECT pg_sequence_last_value(pg_get_serial_sequence(:name, 'id')::regclass)"
@@ -82,6 +87,7 @@ def _read_last_id(connection: Connection, table: Table) -> int | None:
 
 
 def _set_last_id(connection: Connection, table: Table, last: int) -> None:
+    """Make the table's id counter continue after ``last``."""
     if connection.dialect.name == "postgresql":
         statements = ["SELECT setval(pg_get_serial_sequence(:name, 'id'), :last)"]
     else:

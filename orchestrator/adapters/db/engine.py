@@ -101,6 +101,7 @@ def write_transaction(engine: Engine) -> Iterator[Connection]:
     with (
         _count_outages(),
         _hold_write_lock(engine),
+        # ``_begin_sqlite`` reads this option, and takes SQLite's write lock at the start.
         engine.connect().execution_options(**{_WRITE_OPTION: True}) as connection,
         connection.begin(),
     ):
@@ -109,12 +110,14 @@ def write_transaction(engine: Engine) -> Iterator[Connection]:
 
 @contextmanager
 def _hold_write_lock(engine: Engine) -> Iterator[None]:
-    """Queue the writers of SQLite, which allows one at a time.
+    """Queue this process's writers to SQLite, which allows one at a time.
 
-    A lock wakes them faster than SQLite and leaves connections to readers.
+    SQLite makes a waiting writer sleep and retry, and the writer occupies a pooled connection
+    meanwhile. Our lock wakes it sooner, and leaves the connections to readers. Raises Unavailable
+    after WAIT_S.
     """
     lock = _write_locks.get(engine)
-    if lock is None:
+    if lock is None:  # PostgreSQL
         yield
     elif lock.acquire(timeout=WAIT_S):
         try:
@@ -161,6 +164,7 @@ def _count_outages() -> Iterator[None]:
 
 @contextmanager
 def _translate_errors() -> Iterator[None]:
+    """Raise Unavailable if the pool is exhausted, a table is missing or the database is down."""
     try:
         yield
     except TimeoutError as error:
@@ -188,6 +192,7 @@ def _is_outage(error: DBAPIError) -> bool:
     if isinstance(error.orig, sqlite3.Error):
         primary_code = getattr(error.orig, "sqlite_errorcode", 0) & 0xFF  # without the extension
         return primary_code in _SQLITE_OUTAGES
+    # PostgreSQL: a server that refuses writes, such as a standby, counts as an outage too.
     read_only = getattr(error.orig, "sqlstate", None) == _READ_ONLY
     return isinstance(error, OperationalError) or error.connection_invalidated or read_only
 
@@ -197,6 +202,7 @@ def _format_error(error: DBAPIError, remedy: str) -> str:
 
 
 def _open_sqlite(url: URL) -> Engine:
+    """Return an engine for a SQLite database. Creates a missing file that only we can read."""
     path = sqlite_path(url)
     if path is None:  # a database in memory lives in one connection, which all threads share
         engine = create_engine(url, poolclass=StaticPool, connect_args={"check_same_thread": False})
@@ -221,7 +227,7 @@ def _open_sqlite(url: URL) -> Engine:
 
 
 def _set_up_sqlite(connection: sqlite3.Connection, _record: Any) -> None:
-    # Keeps the driver from opening transactions: _begin_sqlite does.
+    # Keep the sqlite3 module from opening transactions, because ``_begin_sqlite`` opens them.
     connection.isolation_level = None
     connection.execute("PRAGMA foreign_keys = ON")
     connection.execute("PRAGMA journal_mode = WAL")
@@ -239,6 +245,7 @@ def _begin_sqlite(connection: Connection) -> None:
 
 
 def _open_postgresql(url: URL) -> Engine:
+    """Return an engine whose connections have our time limits, unless the URL sets its own."""
     if url.drivername == "postgresql":
         url = url.set(drivername="postgresql+psycopg")
     defaults: dict[str, str | int] = {
@@ -276,4 +283,6 @@ def disable_timeouts(connection: Connection) -> None:
     connection.execute(text("SET LOCAL idle_in_transaction_session_timeout = '5min'"))
     driver: Any = connection.connection.driver_connection
     driver.silence_limit_s = None
-    connection.detach()  # closes with this transaction, so no other one runs without a limit
+    # The line above has lifted ``TimeoutConnection``'s limit for good. Take the connection out of
+    # the pool, so that it closes with this transaction and no other one runs without a limit.
+    connection.detach()

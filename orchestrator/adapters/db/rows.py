@@ -45,9 +45,10 @@ _EMPTY_REPORTED_COLUMNS = {
 
 
 def encode_row(table: Table, value: Any, names: Collection[str] | None = None) -> dict[str, Any]:
-    """Return the columns of ``value``, or only those in ``names``.
+    """Return the fields of ``value`` as a row of ``table``, or only those in ``names``.
 
-    An ``id`` of None is left out, so that the database assigns one.
+    Columns for which ``value`` has no field are left out. So is an ``id`` of None, so that the
+    database assigns one.
     """
     is_json = _flag_json_columns(table)
     row = {}
@@ -64,13 +65,16 @@ def encode_row(table: Table, value: Any, names: Collection[str] | None = None) -
 def decode_row(cls: type[T], table: Table, columns: Mapping[str, Any]) -> T:
     """Return the ``cls`` that is stored in ``columns``.
 
-    Raises UnreadableRecordError if they do not fit, unless a job's report is to blame.
+    Release 0.2 stored some columns, such as the metrics, just as the job had reported them. An
+    invalid one of those is read as empty. Raises UnreadableRecordError if another column does not
+    fit.
     """
     try:
         return _parse_row(cls, table, columns)
     except UnreadableRecordError as error:
         # Empty all columns that the job has reported, then put back each one that is readable.
         repaired = {name: _EMPTY_REPORTED_COLUMNS.get(name, item) for name, item in columns.items()}
+        # If this fails too, no report is to blame, and the error goes to the caller.
         loaded = _parse_row(cls, table, repaired)
         for name in _EMPTY_REPORTED_COLUMNS.keys() & columns.keys():
             try:
@@ -150,6 +154,7 @@ def _escape_nested(item: Any) -> Any:
 
 
 def _decode_json(name: str, text: str) -> Any:
+    # Only long lists of ranks are worth a place in the small cache.
     if name == "ranks" and len(text) > MANY_RANKS_CHARS:
         return _parse_many_ranks(text)
     # The spec's strict types accept a list as a tuple only when they parse JSON themselves.

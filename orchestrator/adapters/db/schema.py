@@ -56,6 +56,7 @@ def upgrade_schema(engine: Engine) -> str | None:
         if _read_known_revision(connection) == head:
             return None
         command.upgrade(_build_alembic_config(connection), "head")
+        # An older server that cannot read the new schema names this version in its error.
         connection.execute(delete(META).where(META.c.key == "upgraded_by"))
         connection.execute(insert(META).values(key="upgraded_by", value=version("keepstep")))
     return head
@@ -206,6 +207,7 @@ def _load_scripts() -> ScriptDirectory:
 
 def _build_alembic_config(connection: Connection | None = None) -> Config:
     config = Config(attributes={"connection": connection})
+    # Alembic reads its options with ConfigParser, where "%" is special.
     config.set_main_option("script_location", str(_find_migrations()).replace("%", "%%"))
     return config
 

@@ -37,7 +37,8 @@ class TimeoutConnection(psycopg.Connection[Any]):
     def _limit_silence(self, gen: PQGen[T]) -> PQGen[T]:
         """Wrap psycopg's generator for one operation, and raise ServerSilent after a long silence.
 
-        psycopg resumes it several times a second, with a false value if no data came.
+        That generator yields the I/O that it waits for. psycopg resumes it several times a second,
+        with a false value if the socket is not ready. We pass both on, and watch the clock.
         """
         try:
             awaited_io = next(gen)

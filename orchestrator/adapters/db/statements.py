@@ -38,7 +38,10 @@ def guarded_update(connection: Connection, job: Job, names: Sequence[str]) -> Jo
 
 
 def guarded_values(job: Job, names: Sequence[str]) -> dict[str, Any]:
-    """Return the parameters of ``build_guarded_update``."""
+    """Return the parameters of ``build_guarded_update``.
+
+    ``job`` and ``read`` select the row by its id and by the version that was read.
+    """
     return encode_row(JOBS, job, names) | {
         "version": job.version + 1,
         "job": job.id,
@@ -89,7 +92,8 @@ def insert_references(
 def insert_events(connection: Connection, job: Job, events: Sequence[JobEvent]) -> None:
     """Add the events that are not stored yet, and drop the oldest ones about checkpoints.
 
-    The caller updates the job's row first. That lock gives the events their ids in commit order.
+    A group may report an event twice, so its source and its number there identify it. The caller
+    updates the job's row first. That lock gives the events their ids in commit order.
     """
     insert_new(
         connection,
@@ -168,7 +172,12 @@ def _build_upsert(
 
 
 def flag_abandoned(connection: Connection, job: Job) -> None:
-    """List the checkpoints that the job's rollbacks have abandoned as ruined."""
+    """Mark the checkpoints that the job's rollbacks have abandoned as ruined.
+
+    A rollback returns to ``good_step``. It abandons the later steps that its generation (one start
+    of all ranks) or an earlier one has made. Later generations train those steps again, so their
+    checkpoints stay valid.
+    """
     column = CHECKPOINTS.c
     abandoned = [
         and_(column.step > rollback.good_step, column.generation <= rollback.generation)

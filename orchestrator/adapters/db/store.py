@@ -7,6 +7,9 @@ not at all.
 - That update comes first in its transaction. It locks the row, so a job's events get ids in the
   order of their commits.
 - Saving the same report twice changes nothing.
+
+A job's "intent" is what users want of it, such as a cancel. Its "status" is what the reconciler
+decides, and a "step" is one such decision. A "set" is a sweep or a study. "Sealed" means encrypted.
 """
 
 from __future__ import annotations
@@ -177,14 +180,20 @@ class SqlStore(JobQueries):
     ) -> tuple[Job, bool]:
         """Insert the job and return (job, True).
 
-        Return (existing job, False) if the key already made one or the same retry is still active.
-        ``by_path``: the references of its paths. Raises KeyReusedError, and like ``lock_sources``
-        and ``enforce_user_limits``.
+        Return (existing job, False) if ``idempotency_key`` has already made one, or if an equal
+        retry is still active.
+
+        ``sealed``: the job's encrypted secrets. ``by_path``: the data of other jobs and uploads
+        that the paths in its spec lead to. Raises KeyReusedError, and like ``lock_sources`` and
+        ``enforce_user_limits``.
         """
         references = {*list_named_references(job.spec, job.origin), *by_path}
         with write_transaction(self._engine) as connection:
+            # Keep the data that the job needs from being deleted meanwhile.
             lock_sources(connection, references, job)
             active_retry = _find_active_retry(connection, job)
+            # A new key is linked to the job that this request returns, even if that is the active
+            # retry.
             existing = (
                 self._claim_idempotency_key(
                     connection, active_retry or job, idempotency_key, body_hash
@@ -196,6 +205,7 @@ class SqlStore(JobQueries):
             if limits is not None:
                 enforce_user_limits(connection, job, limits)
             insert_job(connection, job, event, sealed, references)
+            # A new set with started members is the retry of a sweep that keeps its results.
             if job.set_state is not None and job.set_state.started:
                 take_over_members(connection, job)
         return job, True
@@ -209,7 +219,8 @@ class SqlStore(JobQueries):
         with write_transaction(self._engine) as connection:
             lock_jobs(connection, [job_id])
             set_id = find_active_experiment(connection, job_id)
-            # Check this before the dependents, because a set hands its need on to a new member.
+            # Check this before the dependents. An active set passes its need on to each new member,
+            # so the advice to wait for one dependent would not help.
             if set_id:
                 raise RefusedError(
                     "member_in_use",
@@ -263,6 +274,7 @@ class SqlStore(JobQueries):
         ``with_spec``: save its spec too. ``sealed``: new encrypted secrets. Raises
         VersionConflictError if ``job.version`` is outdated.
         """
+        # ``turn`` is the job's state in the scheduler. A resume or a change clears its pause there.
         column_names = [*_INTENT_COLUMNS, "turn"]
         if with_spec:
             column_names.append("spec")
@@ -285,12 +297,16 @@ class SqlStore(JobQueries):
         """
         if not step.changed:
             return step.job
+        # A job's report can hold anything. Write no record that we could not read back.
         _require_readable(step)
         attempt_row = _encode_attempt(step)
+        # The reconciler writes only the job's status. Other columns are fixed or have other
+        # writers.
         column_names = JOBS.columns.keys()
         untouched = _FIXED_COLUMNS + _INTENT_COLUMNS + _COLUMNS_OF_OTHER_WRITERS
         status_columns = tuple(name for name in column_names if name not in untouched)
-        if step.job.is_paused_by_verification:  # the only request that the reconciler makes
+        # The exception: the reconciler itself suspends a job whose resume gave other results.
+        if step.job.is_paused_by_verification:
             status_columns += ("desired",)
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)
@@ -298,6 +314,7 @@ class SqlStore(JobQueries):
             if step.attempt is not None:
                 _save_attempt(connection, step.attempt, attempt_row, step.same_ranks)
             insert_events(connection, step.job, step.events)
+            # Keep only the last record for each key, here and for the checkpoints.
             incidents = {
                 incident.key: encode_row(INCIDENTS, incident) for incident in step.incidents
             }
@@ -311,9 +328,11 @@ class SqlStore(JobQueries):
                 record.url: encode_row(CHECKPOINTS, record) for record in step.checkpoints
             }
             upsert(connection, CHECKPOINTS, list(checkpoints.values()), ("url",))
+            # Mark the checkpoints that a rollback has left behind.
             flag_abandoned(connection, step.job)
             for check in step.checks:
                 record_check(connection, step.job.id, check)
+            # Add the time that the attempt has held its nodes to the ledger.
             save_bookings(connection, step)
             add_notifications(connection, build_job_notifications(step))
             add_entries(connection, audit_preemptions(step))
@@ -393,6 +412,7 @@ class SqlStore(JobQueries):
         ``new``: the checkpoints to add, oldest first. ``gone``: the URLs of those to remove.
         """
         require_readable(TrackedCheckpoint, CHECKPOINTS, new)
+        # 0 if no new checkpoint is usable. ``checkpoint_step`` then stays as it is.
         newest_step = max((record.step for record in new if not record.ruined), default=0)
         is_job = JOBS.c.id == escape_column(job_id)
         is_behind = or_(JOBS.c.checkpoint_step.is_(None), JOBS.c.checkpoint_step < newest_step)
@@ -445,6 +465,7 @@ class SqlStore(JobQueries):
         with write_transaction(self._engine) as connection:
             row = connection.execute(select(JOBS.c.id).where(is_job).with_for_update()).first()
             if row is not None:  # else another deletion has archived it already
+                # Keep the job's share in /metrics, and its labels for usage reports.
                 archive_job_metrics(connection, escape_column(job_id))
                 keep_labels(connection, escape_column(job_id))
                 connection.execute(delete(JOBS).where(is_job))
@@ -577,7 +598,8 @@ def _rewrite_urls(connection: Connection, old_prefix: str, new_prefix: str) -> N
         .where(CHECKPOINTS.c.url.startswith(old_prefix, autoescape=True))
         .values(url=func.replace(CHECKPOINTS.c.url, old_prefix, new_prefix))
     )
-    # An origin is JSON, as ``rows`` writes it. Without the closing quote, a prefix matches there.
+    # A job's origin, the checkpoint that it started from, is stored as JSON text. Encode each
+    # prefix the same way, but drop its closing quote, so that it matches the start of a URL.
     old_json = '"url":' + to_json(old_prefix).decode().removesuffix('"')
     new_json = '"url":' + to_json(new_prefix).decode().removesuffix('"')
     connection.execute(

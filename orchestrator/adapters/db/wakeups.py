@@ -40,6 +40,7 @@ def _listen(engine: Engine, wake: threading.Event, stopping: threading.Event) ->
     """Set ``wake`` at each notification from PostgreSQL, and reconnect after errors."""
     while not stopping.is_set():
         try:
+            # PostgreSQL delivers notifications only between transactions.
             with engine.connect().execution_options(isolation_level="AUTOCOMMIT") as connection:
                 connection.execute(text(f"LISTEN {CHANNEL}"))
                 wake.set()  # there may have been notifications before LISTEN
@@ -48,6 +49,7 @@ def _listen(engine: Engine, wake: threading.Event, stopping: threading.Event) ->
                 while not stopping.is_set():
                     for _ in driver.notifies(timeout=STOP_CHECK_S):
                         wake.set()
+                # The connection returns to the pool.
                 connection.execute(text("UNLISTEN *"))
         except (DBAPIError, OSError) as error:
             _log.warning(

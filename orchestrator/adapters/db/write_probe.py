@@ -48,13 +48,14 @@ class WriteProbe:
         return self._writable
 
     def _probe(self) -> bool:
+        """Insert a large row and delete it again. Return whether the database accepted that."""
         key = f"write_probe_{token_hex(8)}"  # several servers may probe at once
         try:
             with write_transaction(self._engine) as connection:
                 connection.execute(insert(META).values(key=key, value="." * PROBE_BYTES))
                 connection.execute(delete(META).where(META.c.key == key))
         except Unavailable as error:
-            if self._writable:
+            if self._writable:  # log only the first failure in a row
                 _log.warning(
                     "the database cannot be written, so jobs can neither be submitted nor "
                     "managed: %s",

@@ -6,6 +6,9 @@ Restarts an embedded cluster that was lost, and reconnects to an existing one.
   connections. Silence proves nothing.
 - The driver of a lost cluster is killed, because Ray aborts it when another cluster starts at the
   same address. So is a stuck driver.
+
+The "driver" is the child process through which the server calls Ray. An "outage" is the time
+without a connected driver.
 """
 
 from __future__ import annotations
@@ -211,6 +214,8 @@ class RayCluster:
         driver = self._driver
         if driver is not None:
             return driver.call(request)
+        # No driver is connected. Only with proof that the cluster has ended may callers treat its
+        # jobs as lost, so that case has its own error.
         proved_at = self._outage.proved_at
         if proved_at is None:
             raise Unavailable(str(self._outage))
@@ -250,6 +255,7 @@ class RayCluster:
 
         Return the seconds until the next check.
         """
+        # Nothing else limits the size of the driver's log.
         empty_if_large(self._driver_log)
         driver = self._driver
         if driver is not None:
@@ -272,10 +278,13 @@ class RayCluster:
 
     def _reconnect(self) -> float:
         """Try once to connect, and return the seconds until the next check."""
-        self._failures += 1  # until the connection has proved stable
+        # Count even a success as a failure. ``_disconnect`` resets the count if the connection has
+        # lasted STABLE_S, so one that keeps breaking gets growing delays.
+        self._failures += 1
         try:
             self.open()
         except Unavailable as error:
+            # The cluster may have ended during the outage. Keep the time of the first proof.
             proved_at = self._outage.proved_at
             if proved_at is None and self._provider.gone() is not None:
                 proved_at = time.monotonic()
@@ -299,7 +308,8 @@ class RayCluster:
     def _disconnect(self, driver: DriverClient, why: str, proved: bool) -> None:
         """End the driver and begin an outage. ``proved``: the cluster has certainly ended."""
         proved_at = time.monotonic() if proved else None
-        # The outage comes first, or a call in between would use the proof of the previous one.
+        # Set the outage before clearing the driver. Otherwise a call from another thread could find
+        # no driver, and use the proof of the previous outage.
         self._outage = ClusterOutage(time.time(), why, proved_at=proved_at)
         self._driver = None
         driver.end()

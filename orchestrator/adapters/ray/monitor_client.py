@@ -1,5 +1,8 @@
 """The server's side of the node monitors: reads the operator's files, and passes calls to the
 driver.
+
+A "recording" is an operator's file of made-up readings, which a monitor uses in place of its node's
+real devices.
 """
 
 from __future__ import annotations
@@ -104,6 +107,11 @@ class MonitorClient:
     def check_network(
         self, nodes: Sequence[str], partners: Sequence[str]
     ) -> dict[str, CheckResult]:
+        """Test the network of ``nodes`` with all-reduces in pairs, and return a result for each.
+
+        ``partners``: other nodes that may complete a pair.
+        """
+
         def check_pair(pair: NodePair) -> CheckResult:
             # A partner may get a job at any time, so its GPUs are off limits.
             return self._cluster.call(CheckPairRequest(pair, use_gpus=set(pair) <= set(nodes)))

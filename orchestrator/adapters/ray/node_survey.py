@@ -46,6 +46,7 @@ def survey_nodes(
     """
     order = json.dumps([address, dict(variables), storage])
     limit_s = CONNECT_S + START_S + CHECKS_S
+    # This runs ``main`` below. The variables hold Ray's token, so they go through standard input.
     command = [sys.executable, "-P", "-m", __name__]
     try:
         process = subprocess.run(
@@ -103,6 +104,10 @@ class NodeSurvey:
         return report
 
     def _examine(self, head: Node | None, node: Node, neighbor: Node) -> list[Finding]:
+        """Run one node's own checks, then test its clock, its storage and its ports.
+
+        ``head`` is None if it has not answered. The neighbor then stands in for it.
+        """
         try:
             local_findings = self._await_answer(
                 self._actors[node.id].examine.remote(self._versions, node.gpus)
@@ -141,6 +146,7 @@ class NodeSurvey:
         return f"{url} is shared with the server"
 
     def _check_ports(self, node: Node, head: Node, neighbor: Node) -> str:
+        """Test connections to and from the head, and from the neighbor. Raises AdmissionError."""
         for source, target in ((node, head), (head, node), (neighbor, node)):
             finding = self._await_answer(
                 self._actors[source.id].connect.remote(
@@ -173,8 +179,9 @@ def _survey(address: str, variables: Mapping[str, str], storage: str) -> list[tu
 
 def main() -> None:
     """Survey the cluster that standard input names, and print the findings as JSON, or an error."""
+    # Ray prints to stdout. Send that to stderr, and keep the real stdout for our answer.
     answers = os.fdopen(os.dup(1), "w")
-    os.dup2(2, 1)  # Ray prints to stdout
+    os.dup2(2, 1)
     try:
         text = json.dumps(
             [(name, asdict(finding)) for name, finding in _survey(*json.load(sys.stdin))]

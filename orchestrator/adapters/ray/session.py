@@ -63,7 +63,8 @@ _calls = BoundedExecutor(32)
 def ray_environment(token: str | None, loopback: bool = True) -> dict[str, str]:
     """Return the environment that a cluster's processes and drivers must share.
 
-    Set it before they import Ray.
+    Set it before they import Ray. ``token``: the cluster's; None leaves out the settings for
+    authentication and the address. ``loopback``: no other machine may connect.
     """
     settings = {
         **LONG_RUN_SETTINGS,
@@ -117,7 +118,8 @@ def connect(address: str, variables: Mapping[str, str], namespace: str = "keepst
 
     # Keeps the output of nodes and workers out of the driver's log.
     worker._worker_logs_enabled = False
-    # By default, Ray's workers import modules from this process's current folder first.
+    # By default, Ray's workers import modules from this process's current folder first. Ray skips
+    # that for a client job.
     job_config = JobConfig(_client_job=True)
     join = partial(
         ray.init,
@@ -141,6 +143,7 @@ def call_with_timeout(
     ``check_while_waiting`` is called every KNOCKS_S seconds and may raise to stop waiting.
     """
     try:
+        # The call runs in a thread. Hung calls can occupy all threads, so this may time out too.
         future = _calls.begin(call, wait_s=limit_s)
     except TimeoutError as error:
         raise Unavailable(f"ray: {error}") from None

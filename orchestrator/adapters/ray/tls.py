@@ -30,6 +30,7 @@ def prepare_process(
     Call this before Ray is imported. ``head``: host:port, or None on the head itself. ``pem_path``:
     a file for the certificate, if child processes need it too. Raises Unavailable.
     """
+    # TLS is off, or this process has its certificate already.
     if not ray_tls.needs_certificate():
         if head and not ray_tls.is_enabled():
             _check_head_has_no_tls(head)
@@ -39,6 +40,7 @@ def prepare_process(
         hosts.add(own_address)
     if head:
         hosts.add(split_address(head)[0])  # a driver on the head's machine goes by that name
+    # The authority derives from the cluster's token, so each machine issues its own certificate.
     pem = ray_tls.issue_pem(_read_strong_token(), hosts)
     try:
         path = ray_tls.write_pem(pem_path, pem) if pem_path else ray_tls.hold_pem(pem)
@@ -90,6 +92,11 @@ def _check_head_has_no_tls(address: str) -> None:
 
 
 def _check_head_certificate(address: str, pem_path: Path) -> None:
+    """Try a handshake with the head, and raise Unavailable if its TLS does not fit ours.
+
+    ``pem_path`` holds our certificate and the cluster's authority. Other errors, such as a timeout,
+    are left to Ray.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(pem_path)
     context.load_cert_chain(pem_path)
@@ -124,7 +131,7 @@ def _is_plain_answer(error: OSError | None) -> bool:
 def _try_handshake(address: str, context: ssl.SSLContext) -> OSError | None:
     """Try a TLS handshake with host:port, and return its error, or None if it worked."""
     host, port = split_address(address)
-    context.set_alpn_protocols(["h2"])
+    context.set_alpn_protocols(["h2"])  # Ray speaks gRPC, which needs HTTP/2
     try:
         with socket.create_connection((host, port), HANDSHAKE_S) as connection:
             context.wrap_socket(connection, server_hostname=host).close()

@@ -22,6 +22,7 @@ def find_version_mismatch(address: str) -> str | None:
 
     Raises Unavailable.
     """
+    # This module, as a program, tries to connect and prints Ray's error.
     command = [sys.executable, "-P", "-m", __name__, address]
     try:
         process = subprocess.run(
@@ -36,6 +37,7 @@ def find_version_mismatch(address: str) -> str | None:
         raise Unavailable(f"ray: no answer within {LIMIT_S:g} s") from None
     if process.returncode == 0:
         return None
+    # Ray's error about a mismatch names the cluster's versions, then ours. Other errors don't.
     versions = [
         f"Ray {ray} on Python {python}" for ray, python in _VERSIONS.findall(process.stdout)
     ]

@@ -1,6 +1,10 @@
 """Keeps other users of this machine out of KeepStep's folders in local storage.
 
 The folder around them may hold other people's files.
+
+Projects may have Unix users of their own, which must still reach their jobs' files. So
+``open_passages`` turns three folders into "passages": other users may pass through them, but each
+job's own folder stays closed.
 """
 
 from __future__ import annotations
@@ -64,7 +68,9 @@ def open_passages(url: str) -> None:
     home = local_path(url)
     if home is None:
         return
-    for name in PASSAGES:  # even behind an obstacle, so that a job gets far enough to name it
+    # Create the folders even if a folder above is closed. A job then gets far enough to name that
+    # obstacle in its error.
+    for name in PASSAGES:
         make_storage_folder(home / name)
     obstacle = _find_obstacle(home, "the storage", MOVE_STORAGE)
     if obstacle:
@@ -86,9 +92,10 @@ def _find_obstacle(folder: Path, content: str, remedy: str) -> str | None:
 
 
 def inspect_isolation(url: str) -> IsolationSupport:
-    """Return how this installation can keep jobs apart.
+    """Return what decides whether this installation can run jobs as separate Unix users.
 
-    The server shares its user with the Ray of its machine, so it stands for all.
+    That needs root, and no closed folder above Python, KeepStep or the storage at ``url``. We check
+    only the server: it runs as the same user as the Ray on its machine, and stands for all nodes.
     """
     home = local_path(url)
     obstacles = {_find_obstacle(folder, "Python or KeepStep", MOVE_CODE) for folder in CODE_FOLDERS}

@@ -37,7 +37,7 @@ class BundleTooLargeError(BadBundleError):
 class BundleStore:
     """The bundles in one folder or fsspec URL: ``<root>/<sha256>.zip``.
 
-    ``require_home``: see ``location_check.require_marker``.
+    ``require_home`` raises OSError if the storage is not mounted.
     """
 
     def __init__(self, root: str, require_home: Callable[[], None] = lambda: None) -> None:
@@ -53,9 +53,10 @@ class BundleStore:
         )
 
     def renew(self, sha: str) -> bool:
-        """Return whether the bundle exists.
+        """Reset a bundle's age, and return whether it exists. Raises OSError.
 
-        Resets its age, so that retention keeps it for the job that will use it. Raises OSError.
+        Retention deletes old bundles that no job uses, and the job for this one may not be
+        submitted yet. A bundle younger than YOUNG_S is left alone.
         """
         if self._is_older(sha, time.time() - YOUNG_S):
             target = f"{self._root}/{_file_name(sha)}"

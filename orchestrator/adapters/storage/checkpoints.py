@@ -33,7 +33,7 @@ class StoredCheckpoints:
 
     Every method raises Unavailable if storage does not respond or is busy.
 
-    ``require_home``: see ``location_check.require_marker``.
+    ``require_home`` raises OSError if the server's storage is not mounted.
     """
 
     def __init__(self, require_home: Callable[[], None] = lambda: None) -> None:
@@ -56,6 +56,9 @@ class StoredCheckpoints:
         does not suit ``world_size`` ranks. ``user``: whose rights to use; None: the server's.
         """
 
+        # ``_call_storage`` turns a StateError into ValueError, and all other errors into
+        # Unavailable. So this returns None for a missing checkpoint, and raises StateError for what
+        # the user must fix.
         def read_step() -> int | None:
             if local_path(url) is None and (problem := find_url_problem(url)):
                 raise StateError(problem)
@@ -107,6 +110,7 @@ class StoredCheckpoints:
                 for checkpoint in catalog.list_checkpoints(url, scan=True, deadline=deadline)
                 if checkpoint.has_manifest
             }
+            # A folder without any trace of a checkpoint may be a bare mount point.
             if not records and not catalog.has_ever_committed(url):
                 require_mounted(url, is_claimed=expected)
             return records
@@ -134,9 +138,9 @@ class StoredCheckpoints:
         return ArchiveStream(size, _translate_state_errors(chunks), sum(memory_sizes))
 
     def discard_bases(self, url: str, last_attempt: int) -> None:
-        """Remove a job's base checkpoints in the background.
+        """Remove a job's base checkpoints, which serve only to verify a resume, in the background.
 
-        If that fails, they go with its folder.
+        If that fails, they are deleted with the job's folder.
         """
         with suppress(TimeoutError, RuntimeError):
             self._cleanups.begin(remove_bases, url, last_attempt + 1, 0)

@@ -68,6 +68,7 @@ def stage_bundle(upload: IO[bytes], target: IO[bytes]) -> StagedBundle:
         # Zipfile would find a zip among its files, and read only that.
         raise BadBundleError("is a tar without compression; run `gzip` on it, and send the tar.gz")
     else:
+        # Anything else must be a zip, which ``check_zip`` verifies below.
         shutil.copyfileobj(upload, target)
     target.flush()
     path = Path(target.name)
@@ -76,9 +77,10 @@ def stage_bundle(upload: IO[bytes], target: IO[bytes]) -> StagedBundle:
 
 
 class _MeteredReader:
-    """Gives tarfile only ``allowance`` more bytes.
+    """Limits how much tarfile may read, and for how long.
 
-    It would load a header of any size into memory.
+    tarfile would load a header of any size into memory. So the caller sets ``allowance`` to the
+    bytes that the next entry or header may take.
     """
 
     def __init__(self, source: gzip.GzipFile) -> None:
@@ -119,8 +121,8 @@ def _copy_entries(reader: _MeteredReader, target: IO[bytes]) -> None:
     """Stream the entries of a tar into a new zip, within the limits for bundles."""
     total_bytes = 0
     directory_bytes = 0
-    # tarfile takes a damaged header for the end. Without reading ahead, it leaves the rest for our
-    # caller to notice.
+    # tarfile mistakes a damaged header for the end of the archive. With a buffer of one block, it
+    # reads nothing ahead, so our caller finds the unread rest and refuses the archive.
     with (
         tarfile.open(
             fileobj=cast(IO[bytes], reader), mode="r|", bufsize=tarfile.BLOCKSIZE, encoding="utf-8"
@@ -137,10 +139,12 @@ def _copy_entries(reader: _MeteredReader, target: IO[bytes]) -> None:
                 raise BadBundleError(f"has more than {MAX_ENTRIES} entries; {LEAVE_OUT}")
             if total_bytes > MAX_UNPACKED:
                 raise BadBundleError(f"unpacks to more than {MAX_UNPACKED // MIB} MiB; {LEAVE_OUT}")
+            # The zip's directory stays in memory until the end, so check its size as it grows.
             directory_bytes += zip_check.DIRECTORY_HEADER + len(
                 member.name.encode(errors="replace")
             )
             zip_check.check_directory_size(directory_bytes)
+            # Let tarfile read this entry's content, and afterward only the next header.
             reader.allowance = member.size + HEADER_BYTES
             _copy_entry(tar, member, bundle)
             reader.allowance = HEADER_BYTES

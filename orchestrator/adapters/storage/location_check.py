@@ -2,6 +2,9 @@
 
 Otherwise it would fail all jobs for good. The first server writes a marker file to its storage.
 When you move the files, the marker moves with them.
+
+The marker is the empty file ``installations/<id>``, where the id is that of the database. A storage
+without it is another storage, or a mount point with nothing mounted.
 """
 
 from __future__ import annotations
@@ -76,10 +79,13 @@ def _switch_storage(store: SqlStore, old_url: str, url: str) -> None:
         raise SettingsError(
             f"storage: cannot check whether {url} holds the files of this database's jobs: {error}"
         ) from error
+    # If the old storage has lost its marker, the files were moved, so the stored URLs of
+    # checkpoints must follow. If both have one, the old URLs still work.
     if marked:
         were_files_moved = not _still_has_marker(old_url, mark)
         store.set_storage(url, before=old_url if were_files_moved else None)
         return
+    # The new storage lacks our files. Accept it only if no job, sweep or study is active.
     open_jobs, _ = store.open_jobs()
     if open_jobs or store.sets.open():
         raise SettingsError(

@@ -70,6 +70,7 @@ def search_logs(
     for item in _scan_logs(logs, text.lower(), rank, generation):
         if bytes_read > MAX_BYTES or time.monotonic() > deadline:
             return LogSearchResult(lines, complete=False)
+        # The scan yields matching lines, and between them the number of bytes that it has read.
         if isinstance(item, int):
             bytes_read += item
         elif len(lines) == limit:
@@ -90,8 +91,10 @@ def _scan_logs(
         if only_generation not in (None, generation):
             continue
         ranks = logs.ranks(attempt, generation, only_rank)
-        yield 0  # the listing took time too
-        # Without a text, the first few bytes fill the answer.
+        # The listing took time too, so let the caller check its deadline.
+        yield 0
+        # The ranks share the bytes of one round. An empty text matches every line, so a much
+        # smaller round fills the answer.
         bytes_per_rank = (ROUND_BYTES if text else LARGEST_BLOCK) // max(1, len(ranks))
         block_bytes = min(max(SMALLEST_BLOCK, bytes_per_rank), LARGEST_BLOCK)
         turns = deque((rank, _scan_rank(parts, text, block_bytes)) for rank, parts in ranks.items())
@@ -118,6 +121,7 @@ def _scan_rank(
     block_start = log_size(parts)
     for block in _read_whole_lines_backward(parts, block_bytes):
         block_start -= len(block)
+        # Most blocks have no match, so search a whole block before splitting it into lines.
         if block and text in block.decode("utf-8", "replace").lower():
             raw_lines = io.BytesIO(block).readlines()
             line_ends = [block_start + end for end in accumulate(map(len, raw_lines))]
@@ -142,7 +146,8 @@ def _read_whole_lines_backward(parts: Sequence[LogFile], length: int) -> Iterato
     partial_line = b""
     for _, _, block in read_backward(parts, length):
         data = block + partial_line
-        # The first line may begin in the block before, so hold it back for that one.
+        # The first line may begin in the earlier block, which we read next. Hold it back until
+        # then.
         first_line_end = data.find(b"\n") + 1 or len(data)
         partial_line = data[:first_line_end] if first_line_end <= LONGEST_LINE else b""
         yield data[len(partial_line) :]

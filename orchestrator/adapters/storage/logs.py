@@ -118,7 +118,11 @@ class LogPosition:
 
 
 def _build_position(part: LogFile, offset: int, head: bytes | None = None) -> LogPosition:
-    """Return the position at ``offset`` in a part. ``head``: its first bytes, if already read."""
+    """Return the position at ``offset`` in a part. ``head``: its first bytes, if already read.
+
+    File systems reuse inodes, so the position names its part by inode and by a checksum of the
+    head. That checksum covers only bytes before ``offset``, which cannot change as the file grows.
+    """
     head_bytes = min(HEAD_BYTES, offset)
     head = part.slice(0, head_bytes) if head is None else head[:head_bytes]
     return LogPosition(f"{part.ident}x{zlib.crc32(head):x}", offset)
@@ -144,6 +148,7 @@ class LogChunk:
 
     def position(self, consumed: int) -> LogPosition:
         """Return the position after the first ``consumed`` bytes."""
+        # Turn the offset in the whole log into an offset in one of the parts that were read.
         offset = self.start + consumed
         for index, part in enumerate(self.parts):
             if offset <= part.size and index in self.heads:
@@ -186,6 +191,7 @@ class LogStore:
             if only not in (None, rank):
                 continue
             file = files[name.string]
+            # An inode survives a rotation. Object stores have none, so use the part's number there.
             ident = str(file.inode or f"n{name['rotation'] or 0}")
             part = LogFile(folder, file, ident, times=files.get(file.name + SUFFIX))
             ranks.setdefault(rank, []).append(part)
@@ -199,7 +205,8 @@ def log_size(parts: Sequence[LogFile]) -> int:
 def read_log(parts: Sequence[LogFile], after: LogPosition | None, limit: int) -> LogChunk:
     """Return up to ``limit`` bytes after the position ``after``; None: from the beginning.
 
-    Stops at a part that rotation has moved.
+    If rotation has removed the part with that position, start at the oldest part, and mark the
+    chunk as ``skipped``. Stop at a part that rotation has renamed since ``parts`` were listed.
     """
     location = (0, 0) if after is None else _locate_position(parts, after)
     first_index, offset = location or (0, 0)
@@ -207,10 +214,12 @@ def read_log(parts: Sequence[LogFile], after: LogPosition | None, limit: int) ->
     data = b""
     heads = {}
     for index, part in enumerate(parts[first_index:], first_index):
-        # Read the head first. If the part moves after that, we read nothing from it.
+        # A part's first bytes identify it in the next position. Read them before the data: if
+        # rotation renames the part in between, we get no data, instead of data without a head.
         heads[index] = part.slice(0, HEAD_BYTES) if offset < part.size else None
         piece = part.slice(offset, min(limit - len(data), part.size - offset))
         data += piece
+        # We have reached the limit, or the part was renamed.
         if offset + len(piece) < part.size:
             break
         offset = 0
@@ -222,6 +231,8 @@ def _locate_position(parts: Sequence[LogFile], after: LogPosition) -> tuple[int,
 
     Return None if rotation has removed that part.
     """
+    # A position's ident is "<inode>x<checksum of the part's first bytes>". File systems reuse
+    # inodes, so a part with the same inode must also have the same first bytes.
     for index, part in enumerate(parts):
         if after.ident.startswith(f"{part.ident}x") and after.offset <= part.size:
             if part is parts[-1] and after.offset == part.size:
@@ -252,7 +263,8 @@ def read_line_times(parts: Sequence[LogFile], ends: Sequence[int]) -> list[int]:
 def find_tail(parts: Sequence[LogFile], lines: int, limit: int) -> tuple[LogPosition | None, int]:
     """Return where the last ``lines`` lines begin (None: the log is empty), and how many there are.
 
-    They have at most ``limit`` bytes, not counting overwritten states of progress bars.
+    Reads backward and counts newlines. Stops early with fewer lines at the start of the log, or
+    after about ``limit`` bytes. Overwritten states of progress bars do not count toward that.
     """
     if lines == 0:
         return _build_position(parts[-1], parts[-1].size), 0
@@ -310,6 +322,7 @@ def split_lines(data: bytes, flush: bool) -> list[bytes]:
         end = newline + 1 if newline >= 0 else len(data)
         is_finished = newline >= 0 or flush
         line = data[start:end]
+        # A progress bar redraws its line with carriage returns or backspaces.
         overwrites_itself = count_overwritten_bytes(line) > 0 or (is_finished and b"\b" in line)
         # An unfinished line at the limit can only grow beyond it.
         is_too_long = len(line) > LONGEST_LINE or (not is_finished and len(line) == LONGEST_LINE)

@@ -1,6 +1,10 @@
 """Asks the nodes on other machines to prove that they share the server's storage.
 
-``workers.health.storage_proof`` has the proof.
+The server writes a file with a random name, the nonce, and the node must find it and write a reply.
+``workers.health.storage_proof`` has both sides.
+
+A node's "occasion" is a value that changes when it needs a new proof, such as after a change of its
+mount. A "miss" is a proof that did not pass.
 """
 
 from __future__ import annotations
@@ -94,9 +98,13 @@ class NodeProofs:
         for node in remote:
             state = self._states[node.id]
             state.collect()
+            # One worker that passes shows that nodes have their own login. From then on, failures
+            # count.
             if node.cpus > 0 and state.proof.status is CheckStatus.PASSED:
                 self._nodes_have_access = True
         self._start_due_proofs(occasions)
+        # Refusals come sooner than passes. So wait for a first batch of answers before we conclude
+        # that no node has access.
         answered = [state for state in self._states.values() if state.proof.status is not None]
         is_early = len(answered) < min(AT_ONCE, len(remote))
         return {
@@ -124,6 +132,7 @@ class NodeProofs:
 
     def _start_due_proofs(self, occasions: Mapping[str, Hashable]) -> None:
         """Start up to AT_ONCE proofs, first those of the nodes that have waited longest."""
+        # While no node has a login for the bucket, failures are expected, so ask seldom.
         delays_s = RETRY_DELAYS_S if self._nodes_have_access else (WITHOUT_LOGIN_S,)
         free_slots = AT_ONCE - sum(state.call is not None for state in self._states.values())
         due = sorted(
@@ -135,6 +144,7 @@ class NodeProofs:
             state = self._states[node_id]
             state.call = start_thread(self._prove, node_id)
             state.occasion = occasions.get(node_id)
+            # Jobs wait for a node's first proof, so its result starts a reconciler pass.
             if state.proof.status is None:
                 state.call.add_done_callback(lambda _: self._wake())
 
@@ -152,6 +162,7 @@ class NodeProofs:
         return replace(proof, status=CheckStatus.SKIPPED, message=message)
 
     def _prove(self, node_id: str) -> StorageProof:
+        """Challenge one node, and wait for its proof. It is UNKNOWN if the node is not to blame."""
         try:
             why = challenge_node(self._url, partial(self._ask, node_id, self._url))
         except StorageUnusable as error:
@@ -176,7 +187,8 @@ def challenge_node(url: str, ask: Callable[[str], str | None]) -> str | None:
     if why is not None:
         if why.startswith("DISK_FULL"):  # the node has seen our file
             raise StorageUnusable("it is full")
-        # Fails on a bare mount point, and if an outage began meanwhile.
+        # Raise instead if the server cannot write there now: the storage is a bare mount point, or
+        # an outage began during the challenge.
         require_writable(f"{url.rstrip('/')}/{MARKERS_FOLDER}")
     return why
 

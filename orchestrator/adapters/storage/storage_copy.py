@@ -40,20 +40,24 @@ def _copy_to_folder(source: Path, target: Path, staging: Path) -> None:
     A job's folder replaces one of the same name. Bundles and uploads only add what is missing.
     """
     make_storage_folder(target)
-    LocalFolder(staging).remove_all()
+    LocalFolder(staging).remove_all()  # what an interrupted copy has left
     staging.mkdir(mode=0o700)
     tops = [top for top in (JOBS, *BY_CONTENT) if (source / top).is_dir()]
     for top in tops:
-        # Unlike shutil, it keeps owners, hard links and holes.
+        # Unlike shutil, cp keeps owners, hard links and the holes of sparse files.
         _run("cp", "-a", f"{source / top}/.", str(staging / top))
+    # KeepStep tells a job's code from the files that it wrote by their times. Record in the copy
+    # how old the code is, so that this still works there.
     for job_id in LocalFolder(source / JOBS).folders():
         ScriptFiles(source / JOBS / job_id).mark_code_in(ScriptFiles(staging / JOBS / job_id))
     _redirect_links(staging, source, target)
+    # The data must be on disk before it gets its final names.
     _run("sync", "-f", str(staging))
     for top in tops:
         make_storage_folder(target / top)
         for name in os.listdir(staging / top):
             if top == JOBS and os.path.lexists(target / top / name):
+                # Move the old folder aside. It is deleted with ``staging``.
                 (target / top / name).rename(staging / f"replaced-{name}")
             _move_missing(staging / top / name, target / top / name)
     LocalFolder(staging).remove_all()
@@ -75,6 +79,7 @@ def _redirect_links(staging: Path, source: Path, target: Path) -> None:
         if not roots:
             continue
         relative = destination.relative_to(roots[0])
+        # A link to something that we have not copied must keep its old destination.
         is_top_folder_copied = os.path.lexists(staging.joinpath(*relative.parts[:1]))
         if is_top_folder_copied:
             _replace_link(staging / path, target / relative)
@@ -113,6 +118,7 @@ def _run(*command: str) -> None:
 
 
 def _copy_to_bucket(source: Path, url: str) -> None:
+    """Upload the bundles, the uploads and each job's folder. A job's folder replaces an old one."""
     for top in BY_CONTENT:
         _upload_tree(LocalFolder(source, source), top, open_folder(url))
     for job_id in LocalFolder(source / JOBS).folders():
@@ -122,13 +128,15 @@ def _copy_to_bucket(source: Path, url: str) -> None:
         target.remove_all()
         for top in set(os.listdir(files.home)).difference(TOPS):
             _upload_tree(files.root, top, target)
-        # For the script's own folders, TOPS, a bucket has its own format.
+        # TOPS are the folders with the script's own files, such as ``work/``. A bucket keeps those
+        # as versions with an index, which FileMirror writes.
         FileMirror(files.home, job_url, _log.warning).export(files.read_start_ns())
 
 
 def _upload_tree(root: LocalFolder, top: str, target: LocalFolder | RemoteFolder) -> None:
     """Copy the regular files at or below ``top`` from ``root`` to ``target``. Raises OSError."""
     for path, info in walk_files(root, top):
+        # The walk yields a folder only if it cannot enter it.
         if stat.S_ISDIR(info.st_mode):
             raise OSError(f"{path!r} in {root.url} is a mount point, unreadable or too deep")
         if stat.S_ISREG(info.st_mode):

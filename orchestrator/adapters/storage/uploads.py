@@ -74,12 +74,13 @@ class UploadStore:
         sender: str | None = None,
         check_size: Callable[[int], None] = lambda size: None,
     ) -> tuple[UploadRecord, list[str]]:
-        """Begin, continue or finish the upload with this manifest.
+        """Begin, continue or finish an upload. ``data``: its manifest, which lists its parts.
 
-        Return it and the parts that it lacks. Raises RefusedError.
+        A client calls this before and after it sends parts. Return the upload and the parts that
+        the client must still send. Raises RefusedError.
 
-        ``sender``: a user who must also send the parts that others have stored.
-        ``check_size`` gets the bytes of the whole upload before anything is written.
+        ``sender``: a user who must also send the parts that others have stored, to prove that they
+        have the data. ``check_size`` gets the bytes of the whole upload before anything is written.
         """
         try:
             manifest = UploadManifest.parse(data)
@@ -106,6 +107,7 @@ class UploadStore:
             updated_at=time.time(),
         )
         _write(folder, SUMMARY, json.dumps(asdict(upload)).encode())
+        # The stored summary is about all parts. This sender's answer counts only their own.
         if sender is not None:
             sent = stored & {file.name for file in self._receipts(upload_id, sender).files()}
             missing = [part for part in dict.fromkeys(manifest.parts) if part not in sent]
@@ -125,6 +127,7 @@ class UploadStore:
             )
         if not self.get(upload_id).complete:
             _write(self._folder(upload_id).child(PARTS), name, data)
+        # A complete upload takes no new parts, so give a receipt only for a part that it has.
         if sender is not None and self._folder(upload_id).child(PARTS).size(name) is not None:
             _write(self._receipts(upload_id, sender), name, b"")
 

@@ -77,6 +77,8 @@ def _check_directory(file: BinaryIO) -> None:
 
     Counts the entries, because the stored count may lie.
     """
+    # A zip ends with its directory, a zip64 locator if it has one, the end record and a comment.
+    # The end record gives the directory's size.
     size = file.seek(0, os.SEEK_END)
     tail_start = max(0, size - END_RECORD - MAX_COMMENT - ZIP64_LOCATOR_BYTES)
     file.seek(tail_start)
@@ -133,6 +135,8 @@ def _check_names(entries: list[zipfile.ZipInfo]) -> None:
         path = entry.filename.rstrip("/")
         if path in files or path in folders:
             raise BadBundleError(f"{entry.filename!r} occurs twice; names must be unique")
+        # Some file systems ignore case and Unicode forms. Find the first name that they would
+        # confuse with this one.
         lookalike = first_spellings.setdefault(_hash_spelling(path), path)
         are_both_folders = entry.is_dir() and lookalike not in files  # they merge without loss
         if lookalike != path and not are_both_folders:

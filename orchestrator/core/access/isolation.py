@@ -1,4 +1,8 @@
-"""Says which projects need a Unix user, and where jobs are not kept apart. PURE."""
+"""Says which projects need a Unix user, and where jobs are not kept apart. PURE.
+
+Projects are kept apart by running the jobs of each as a Unix user of its own. KeepStep can switch
+to such a user only if it runs as root.
+"""
 
 from __future__ import annotations
 
@@ -47,6 +51,8 @@ def isolation_gaps(
     An installation that only admins use has none.
     """
     shared = shared_projects(projects, users)
+    # An exposed project has no Unix user of its own. The jobs of an isolated one are to run as such
+    # a user, so each of the installation's obstacles makes them fail.
     exposed = [
         project for project in shared if not support.switches_users and project.unix_user is None
     ]

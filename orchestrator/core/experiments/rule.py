@@ -2,6 +2,10 @@
 
 A "set" is such an experiment. Invariants: a set is final only after all its members are; a set that
 is suspended or held starts nothing; nothing depends on an event.
+
+A set is stored as a job without attempts, and ``job.set_state`` has its progress. Its members are
+ordinary jobs. A hold is a reason to keep it suspended although its user wants it to run, such as a
+cost limit. ``ending`` is the outcome that the set gets once all its members have ended.
 """
 
 from __future__ import annotations
@@ -44,6 +48,7 @@ def decide_experiment(
     """
     assert job.set_state is not None
     decision = ExperimentDecision(replace(job.set_state, counts=experiment.counts))
+    # The set starts no member until the jobs in its ``after`` have ended.
     if job.chain.awaits and job.desired is DesiredJobState.RUN:
         waiting = replace(job, state=_S.PENDING, suspended_at=None)
         step = chains.decide_chained_job(waiting, parents, now)
@@ -52,12 +57,14 @@ def decide_experiment(
     if job.desired is DesiredJobState.CANCEL and decision.state.ending is None:
         cancelled = ExperimentOutcome(_S.CANCELLED, Reason.CANCELLED, message="")
         decision.state = replace(decision.state, ending=cancelled)
+    # Until the outcome is decided, the rule of the sweep or study adds its moves to ``decision``.
     if decision.state.ending is None:
         may_start = job.desired is DesiredJobState.RUN and hold is None
         if job.spec.sweep:
             sweep.advance_sweep(job, experiment, decision, may_start, now)
         else:
             study.advance_study(job, experiment, decision, may_start, now)
+    # The keys of ``counts`` are the states in which the set has members.
     have_all_ended = all(state.final for state in experiment.counts)
     decision.cancels_members = decision.state.ending is not None and not have_all_ended
     state, reason, message = _derive_status(job, experiment, decision, hold)
@@ -83,7 +90,10 @@ def _has_started_members(experiment: ExperimentView) -> bool:
 def _derive_status(
     job: Job, experiment: ExperimentView, decision: ExperimentDecision, hold: JobHold | None
 ) -> tuple[JobState, str, str]:
-    """Return the state, reason and message of a sweep or study, from those of its members."""
+    """Return the state, reason and message of a sweep or study, from those of its members.
+
+    There are three cases: its outcome is decided, it is to be suspended, or it goes on.
+    """
     ending = decision.state.ending
     summary = summarize_members(job, decision.state)
     if ending is not None:
@@ -93,6 +103,7 @@ def _derive_status(
             return _S.CANCELLING, Reason.CANCEL_REQUESTED, f"cancel requested; {summary}"
         return _S.RUNNING, Reason.TRAINING, f"ending its other members; {summary}"
     has_running = any(state in experiment.counts for state in STATES_BY_WORD["running"])
+    # The set counts as suspended only once no member runs or waits for nodes.
     if job.desired is DesiredJobState.SUSPEND or hold is not None:
         if has_running or _S.PENDING in experiment.counts:
             text = f"its members are saving their state; {summary}"
@@ -101,7 +112,7 @@ def _derive_status(
             text = f"suspended, because {hold.why}; {summary}; {hold.remedy}"
             return _S.SUSPENDED, hold.reason, text
         return _S.SUSPENDED, Reason.SUSPENDED, f"suspended; {summary}"
-    # If no member runs, the first one that waits may say why.
+    # If no member runs, quote why the first one waits, unless its reason is only routine.
     waiting = None if has_running else _find_open_member(experiment)
     why_waiting = ""
     if waiting and waiting.reason not in (Reason.SUBMITTED, Reason.AT_RUNG, Reason.RESUMED):

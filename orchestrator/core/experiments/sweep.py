@@ -3,6 +3,11 @@
 Halving is synchronous (Jamieson and Talwalkar, AISTATS 2016): a rung is judged when all its members
 have reached it. So the result does not depend on the order in which they run. NaN, missing values
 and failed members rank last.
+
+A member is one job of the sweep. A rung is a step at which all members suspend themselves to be
+compared, and a member's ``stop_at`` is its next one. A member is ACTIVE while it takes one of the
+sweep's parallel places, SETTLED once its result is saved, and DUE while it waits to go on.
+``moves`` collects the decision.
 """
 
 from __future__ import annotations
@@ -77,7 +82,10 @@ def has_result(observed: MemberObservation) -> bool:
 def advance_sweep(
     job: Job, experiment: ExperimentView, moves: ExperimentDecision, may_start: bool, now: float
 ) -> None:
-    """Add a sweep's next moves: save new results, then start members or judge the rung."""
+    """Add a sweep's next moves: save new results, then start members or judge the rung.
+
+    A sweep whose first members all fail starts no more, and ends.
+    """
     sweep = job.spec.sweep
     assert sweep is not None
     for observed in experiment.active:
@@ -97,6 +105,7 @@ def advance_sweep(
         free_places = min(MOST_STARTS, sweep.max_parallel - still_active)
         _start_members(job, experiment.due, free_places, moves)
     elif experiment.all_members and not unstarted:
+        # ``all_members`` is loaded only while none is active or due, so all have their result.
         _judge_rung(job, sweep, experiment.all_members, moves, now)
 
 
@@ -122,6 +131,7 @@ def _settle_member(
         )
     else:
         return
+    # Its run time is its age less its waits. The sweep's total grows by the part that is new.
     run_s = member.run_s
     if job is not None:
         stopped_at = job.ended_at or job.suspended_at or now
@@ -145,7 +155,8 @@ def _start_members(
     places = max(0, places)
     for member, old_job in due[:places]:
         active = replace(member, status=MemberStatus.ACTIVE)
-        # It needs a new job if its own was deleted, or is unfinished and of a retried sweep.
+        # The member needs a new job if its old one was deleted, or is an unfinished job of the
+        # earlier sweep that this one retries. Otherwise its job continues to the next rung.
         if old_job is None or (
             old_job.member_of != job.id and old_job.state is not JobState.SUCCEEDED
         ):
@@ -184,6 +195,8 @@ def _judge_rung(
         moves.state = replace(state, best=best, ending=ending)
         return
     next_rung = state.rung + 1
+    # The number of places follows from all members of the rung, but only those with a score get
+    # one.
     promoted = scored[: math.ceil(len(rivals) / sweep.halving.factor)]
     leader = promoted[0]
     moves.members += [
@@ -213,6 +226,7 @@ def _decide_outcome(
     failed_count = sum(1 for member in everyone if member.status is MemberStatus.FAILED)
     failures = ""
     if failed_count:
+        # Advise a retry only if a member of the last rung has failed.
         can_retry = any(member.status is MemberStatus.FAILED for member in rivals)
         advice = _advise_on_failed(job, can_retry)
         failures = (
@@ -231,6 +245,7 @@ def _decide_outcome(
     if sweep.metric is None and not failed_count:
         text = f"all {len(everyone):,} members succeeded"
         return ExperimentOutcome(JobState.SUCCEEDED, Reason.COMPLETED, text)
+    # The sweep has failed. Either its members failed, their metric was NaN, or they reported none.
     settled = [member for member in rivals if member.status is MemberStatus.SETTLED]
     if sweep.metric is None or not settled:
         text = failures

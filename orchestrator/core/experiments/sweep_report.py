@@ -1,4 +1,8 @@
-"""The findings of a sweep, also while it runs. PURE."""
+"""The findings of a sweep, also while it runs. PURE.
+
+A member is one job of the sweep. With halving, all members stop at certain steps, the rungs, and
+only the best are promoted to the next. ``job.set_state`` is the sweep's saved progress.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""A trial: its job spec, and what it has measured. PURE."""
+"""A trial: its job spec, and what it has measured. PURE.
+
+A trial is a short run of a job, with which a study answers a question about that job. Some studies
+kill a rank of a trial on purpose, which KeepStep records as a drill.
+"""
 
 from __future__ import annotations
 
@@ -237,6 +241,7 @@ def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
     ``trial``: more fields of that section. Raises InvalidSpecError. The trial keeps its number of
     ranks, survives NaN, need not finish the job's work, and stays out of the job's storage.
     """
+    # A trial that logs fingerprints of its state takes a snapshot after every step.
     snapshot_every_steps = 1 if trial.get("fingerprints") else spec.checkpoint.snapshot_every_steps
     checkpoint = CheckpointSection(every_steps=None, snapshot_every_steps=snapshot_every_steps)
     cleared_fields: dict[str, Any] = {
@@ -254,6 +259,7 @@ def trial_spec(spec: JobSpec, study: Study, name: str, **trial: Any) -> JobSpec:
         "resources": {"min_nodes": None, "spare_nodes": 0},
         "restart": {
             "stop_on_nan": False,
+            # Leave enough restarts for the study's kill, and for real failures.
             "max_infrastructure": max(spec.restart.max_infrastructure, RESTARTS),
         },
         "restart.max_user_errors": 0 if max_user_errors == "auto" else max_user_errors,
@@ -268,6 +274,7 @@ def measure_timing(trial: TrialResult) -> TrialTiming:
     Raises UnusableTrialError.
     """
     job = trial.job
+    # Each rank reports the sums of its step times. Use only ranks that have timed enough steps.
     times = [rank.times for rank in trial.ranks if rank.times and rank.times.steps >= FEWEST_TIMED]
     was_stopped = job.reason == Reason.RUN_TIMEOUT or job.is_at_target
     if trial.failure and not (was_stopped and times):
@@ -288,6 +295,7 @@ def measure_timing(trial: TrialResult) -> TrialTiming:
     )
     measures_communication = all(one.communication is not None for one in times)
     measures_data_wait = all(one.data_wait is not None for one in times)
+    # The ledger has the time for starting and ending, summed over all attempts of the trial.
     seconds = trial.totals.seconds
     attempts = max(1, job.attempt)
     return TrialTiming(

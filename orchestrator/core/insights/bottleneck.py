@@ -1,6 +1,9 @@
 """Says what limits the speed of a job, and what to try next. PURE.
 
 It goes by the recent step times of the job's ranks.
+
+A loss is a share of each step that goes into something other than computing. Ranks that serve, such
+as parameter servers, make no steps and are left out.
 """
 
 from __future__ import annotations
@@ -116,7 +119,8 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> BottleneckVerdict
     # The shortest step counts, because longer ones include the wait for another rank's evaluation.
     step_s = min(step.seconds for step in steps)
     measures_communication = all(one.communication is not None for one in times)
-    # Slow data on a few ranks shows as a slow rank, but only if we see the others wait.
+    # If we can see ranks wait for each other, slow data on a few of them shows below as a slow
+    # rank, so the typical wait counts here. Otherwise the longest wait counts.
     data_waits = [step.data_wait for step in steps]
     data_wait = median_low(data_waits) if measures_communication else max(data_waits)
     losses = [
@@ -124,7 +128,8 @@ def find_bottleneck(attempt: Attempt | None, spec: JobSpec) -> BottleneckVerdict
         _checkpoint_verdict(max(step.checkpoint for step in steps) / step_s, spec),
     ]
     if measures_communication and len(ranks) > 1:
-        # The rank that arrives last waits only for the network.
+        # The shortest communication time counts, because the rank that arrives last waits only for
+        # the network.
         losses += [
             _communication_verdict(min(step.communication for step in steps) / step_s),
             _slow_rank_verdict(ranks, steps, step_s),
@@ -203,7 +208,8 @@ def _slow_rank_verdict(
     rank, slow = max(zip(ranks, steps, strict=True), key=lambda pair: pair[1].own_work)
     others = [step for step in steps if step is not slow]
     usual_work_s = median_low(step.own_work for step in others)
-    # A barrier in the script looks like work. So the others must also be seen to wait.
+    # A barrier in the script looks like work. So the extra work counts as a delay only as far as
+    # the other ranks also wait longer than this one.
     others_wait_s = median(step.communication for step in others) - slow.communication
     delay_s = min(slow.own_work - usual_work_s, others_wait_s)
     share = min(1.0, delay_s / step_s)

@@ -151,7 +151,8 @@ def list_topic_reasons(*topics: FeedTopic) -> list[str]:
 def rank_overview(newest: Sequence[FeedItem]) -> list[FeedItem]:
     """Return the trouble that matters most first.
 
-    ``newest``: one item per job and reason, and up to two per reason of nodes.
+    ``newest``: the newest event per job and reason, and up to two per reason of nodes. Trouble is
+    over if a later event has ended it, or if a job trains again after a failure.
     """
     time_by_job_and_reason = {(item.job_id, item.reason): item.at for item in newest}
 

@@ -85,6 +85,7 @@ def _select_gpus(
     uuids = tuple(name for name in names if name.startswith("GPU-"))
     # Numbers are unreliable if a GPU has disappeared, because the driver may renumber the others.
     numbers = names if len(measured) >= node.gpus else ()
+    # ``startswith`` with a tuple is true for any of its prefixes, and false for an empty one.
     named = [
         gpu for gpu in measured if str(gpu.index) in numbers or (gpu.uuid or "").startswith(uuids)
     ]

@@ -1,6 +1,9 @@
 """Selects the warnings that a job and its incidents show.
 
 PURE. A warning is an event with a reason in WARNINGS.
+
+An incident is one failure and its recovery. A rollback takes a job back to an earlier state after a
+fault such as NaN weights. A generation is one start of all ranks.
 """
 
 from __future__ import annotations
@@ -64,7 +67,8 @@ def is_cured(reason: str, job: Job, warnings: Sequence[JobEvent]) -> bool:
     if rollbacks and not rollbacks[-1].is_done:
         return False
     passed = (one for one in rollbacks if one.is_done and _has_passed_rollback(job, one))
-    # A warning and its rollback share attempt and generation.
+    # A warning and its rollback share attempt and generation. So each such pair must have at least
+    # as many passed rollbacks as warnings.
     warning_counts = Counter(
         (one.attempt, one.generation) for one in warnings if one.reason == reason
     )
@@ -88,6 +92,7 @@ def _is_over(warning: JobEvent, job: Job, warnings: Sequence[JobEvent]) -> bool:
     """Return whether a recurring warning's trouble has ended: by a rollback, or by saving again."""
     if warning.reason in CURED_BY:
         return is_cured(warning.reason, job, warnings)
+    # Saving is not overdue now, or this warning is older than the current trouble.
     since = job.backlog.overdue_since
     return warning.reason == EventReason.SAVING_OVERDUE and (since is None or warning.at < since)
 

@@ -62,7 +62,8 @@ def _explain_incident(incident: Incident, job: Job) -> str | None:
     if first_match is not None:
         path, rule = first_match
         return f"{path} was not uploaded: {rule}; {REMEDY}"
-    # A package's build lacks the module, not the script.
+    # If the runtime could not be built, it is a package's build that lacks the module, not the
+    # script. The advice below would not apply.
     if incident.cause == FailureCause.CANNOT_PREPARE:
         return None
     if incident.kind is FailureClass.USER and (module := _MISSING_MODULE.search(incident.evidence)):
@@ -83,7 +84,8 @@ def _guess_paths(line: str, job_id: str) -> Iterator[str]:
     is_module = "No module named" in line
     for match in pattern.finditer(line):
         text = next(filter(None, match.groups())).rstrip(":.")  # only one group has matched
-        _, _, relative = text.rpartition(f"/{job_id}/work/")  # all of it, if it has no such prefix
+        # Cut off the job's working directory on the node. Any other path stays whole.
+        _, _, relative = text.rpartition(f"/{job_id}/work/")
         path = posixpath.normpath(relative)
         if is_module:
             module = path.replace(".", "/")
@@ -102,7 +104,9 @@ def find_ignore_rule(path: str, left_out: Mapping[str, str]) -> str | None:
 def _match_rules(paths: Iterable[str], left_out: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     """Yield (path, rule) for each path that an ignore rule has left out of the upload.
 
-    Paths that match nothing must be cheap to reject, because a job chooses both paths and rules.
+    The keys of ``left_out`` are files, patterns such as "data/*.csv", and folders that end in a
+    slash. Paths that match nothing must be cheap to reject, because a job chooses both paths and
+    rules.
     """
     folders = tuple(sorted(name for name in left_out if name.endswith("/")))
     for path in paths:

@@ -1,4 +1,9 @@
-"""PURE: says which part of a slow recovery the user can shorten, and how."""
+"""PURE: says which part of a slow recovery the user can shorten, and how.
+
+``incident.phases_ms`` divides a recovery into phases. In "stop", the old ranks end and any new node
+gets ready. In "load", the script runs until it asks for its state. Then come "restore" and
+"first_step".
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,7 @@ def advise_on_recovery(incident: Incident) -> str:
             f"Repeating lost steps took {slow_phases['first_step']}. "
             "Let the script save more often, or call run.restore and run.step."
         )
+    # The job has recovered, but KeepStep has neither of the two figures.
     if (
         incident.recovered_at is not None
         and incident.recovery_seconds is None

@@ -1,4 +1,10 @@
-"""PURE: how much work a job would lose if a rank or a node failed now."""
+"""PURE: how much work a job would lose if a rank or a node failed now.
+
+A job resumes from a snapshot in its nodes' memory, from a peer's copy of that snapshot, or from a
+checkpoint in storage, whose step is ``job.stored_step``. ``job.protection.report`` says whether the
+script has snapshots, only its own checkpoints, or nothing. A job on one node keeps its copy on
+another machine, the holder of its ``copy_site``.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +42,8 @@ def estimate_work_at_risk(job: Job) -> tuple[WorkAtRisk, WorkAtRisk] | None:
             return None
         everything = _estimate_loss_from_start(job)
         return (everything, everything) if everything else None
+    # ``lag`` has the steps by which the snapshots trail the training. A ``counted_step`` means that
+    # the script reports no steps, and KeepStep only counts its optimizer's updates.
     lag = job.pace.behind
     if not is_training(job) or not job.step or job.pace.counted_step is not None or lag is None:
         return None
@@ -49,6 +57,7 @@ def estimate_work_at_risk(job: Job) -> tuple[WorkAtRisk, WorkAtRisk] | None:
             source = Source.STORAGE if job.stored_step else Source.NONE
         return WorkAtRisk(steps, steps / speed if speed else None, source)
 
+    # Peers are of no help if they are on the same machine, or if the job's copy has not arrived.
     lacks_copy = job.copy_site is not None and not job.has_copy
     peer_lag = None if lag.shares_machine or lacks_copy else lag.on_peers
     node_loss = replace(estimate_loss(peer_lag, Source.PEER), shares_machine=lag.shares_machine)
@@ -148,6 +157,8 @@ def _describe_lost_steps(job: Job, report: ProtectionReport) -> str:
 
 def _estimate_loss_from_start(job: Job) -> WorkAtRisk | None:
     """Return what a job without any saved state would repeat: all its steps. None if unknown."""
+    # A script may run several trainings. If its newest one runs without KeepStep, any reported
+    # steps belong to an earlier one.
     is_of_earlier_stage = job.protection.has_stepped_down and job.best_step is not None
     if not is_training(job) or not job.step or is_of_earlier_stage:
         return None

@@ -30,6 +30,7 @@ def advise_on_waste(waste: WasteFinding, job: Job, totals: LedgerTotals) -> Wast
 
     Drop the advice if the job has failed, or has made too few steps to judge.
     """
+    # A script that reports no steps never has enough, so its advice to report them stays.
     is_young = (
         not job.state.final and totals.steps < ENOUGH_STEPS and waste.kind != Bucket.UNMEASURED
     )

@@ -9,8 +9,13 @@ Invariants
 - The meter stops when the attempt's outcome is known. Only the timesheet that the attempt left in
   storage can still correct it.
 
-An attempt's meter has its running totals. Posting spreads them over the ledger's periods. A
-timesheet has settled time, whose bucket is certain, and pending time, whose bucket is a guess.
+A bucket is a use of time, such as start-up or recovery. The timesheet is the coordinator's count of
+seconds by bucket. It has settled time, whose bucket is certain, and pending time, whose bucket is a
+guess. The meter is the server's running total for an attempt: ``lead_in`` (the time before the
+timesheet), the timesheet, and ``unreported_s`` (the time watched since). Posting spreads the meter
+over the ledger's periods. Each period has one set of hardware, its ``shares``, and stays open while
+it may still change. A ``step`` is the decision about one job, and a ``view`` is what the server has
+just seen of the job's group.
 """
 
 from __future__ import annotations
@@ -81,9 +86,14 @@ def book_time(
 
     ``job``, ``before``: job and attempt before the decision. ``nodes``: by id. ``at_once``:
     postpone nothing. ``idle``: the GPUs that the job leaves idle now.
+
+    A new attempt only gets its meter. A running one advances its meter if the job has news, or
+    ``BOOKING_INTERVAL_S`` has passed. Posting is left out while the job just trains and the periods
+    lag only a little, which saves a database statement.
     """
     if step.job.state is not job.state:  # that ends a wait, if there was one
         step = replace(step, job=replace(step.job, waits=waits_until(job, before, now)))
+        # A job that has just failed loses the steps that are in no checkpoint.
         if step.job.state is JobState.FAILED:
             step = with_lost_work(step)
     attempt = step.attempt
@@ -96,12 +106,14 @@ def book_time(
         return step
     if not (at_once or step.changed or abs(now - old_meter.read_at) >= BOOKING_INTERVAL_S):
         return step
+    # Lost nodes are free, and nodes that do not train are booked in buckets of their own.
     gone, extra = _find_nontraining_nodes(attempt, view, old_meter)
     idle_gpus = {node_id: len(numbers) for node_id, numbers in idle.items()}
     old_hardware = (before.nodes, old_meter.gone, old_meter.extra, old_meter.idle_gpus)
     has_same_hardware = (attempt.nodes, gone, extra, idle_gpus) == old_hardware
     meter = _advance_meter(old_meter, before, view, now)
     meter = replace(meter, gone=gone, extra=extra, idle_gpus=idle_gpus)
+    # Each of the two warnings is given once per attempt.
     if idle and not meter.had_idle_gpus:
         meter = replace(meter, had_idle_gpus=True)
         step = replace(step, events=(*step.events, warn_of_idle_gpus(before, idle, now)))
@@ -114,6 +126,8 @@ def book_time(
     if not has_same_hardware:
         shares = _sum_hardware(attempt, meter, nodes, earlier=shares)
     attempt, periods = _post_periods(attempt, meter, shares)
+    # The group may have found the outcome of an earlier attempt in storage, which corrects the
+    # periods of that attempt.
     run_ended = view.report.run_ended if view.report is not None else None
     return replace(step, attempt=attempt, periods=periods, run_ended=run_ended, changed=True)
 
@@ -154,6 +168,8 @@ def book_late_timesheet(
         or not all(-TINY_S <= number <= MAX_SHEET_NUMBER for number in numbers)
     ):
         return attempt, ()
+    # The total with this sheet must lie between the time that was settled already and the longest
+    # that the attempt can have lasted, give or take ``DRIFT_S``.
     corrected = _adopt(meter, sheet, attempt.created_at)
     settled_s = meter.held_s - meter.unreported_s - (meter.sheet or Timesheet()).pending_s
     longest_possible_s = ended_by - attempt.created_at
@@ -208,14 +224,16 @@ def _find_nontraining_nodes(
 def classify_extra_nodes(indexes: set[int], report: NodeReport) -> dict[int, Bucket]:
     """Return the bucket of each node that an attempt pays for, but that does not train.
 
-    ``indexes``: of all its nodes.
+    Such a node is a spare, part of a recovery, or part of a planned move. ``indexes``: of all the
+    attempt's nodes. In the coordinator's ``report``, ``lineup`` has the nodes that train, ``idle``
+    the spares, and ``gone`` the lost ones. It has not heard of nodes from ``next_index`` on.
     """
     billed = indexes - report.gone
     just_granted = sorted(index for index in billed if index >= report.next_index)
     # New nodes first fill the places that are missing. The rest will be spares.
     spares = billed & report.idle.union(just_granted[report.missing :])
     buckets = dict.fromkeys(spares, Bucket.SPARE)
-    if report.lineup is None:
+    if report.lineup is None:  # a coordinator of release 0.2
         return buckets
     changing = billed - spares - report.lineup  # they warm up, or hand over their state
     sick = set(report.sick)
@@ -237,7 +255,8 @@ def _sum_hardware(
 ) -> tuple[HardwareShare, ...]:
     """Return the hardware that an attempt pays for, summed up by node labels and bucket.
 
-    A node that Ray does not list now gets the labels of the largest of the ``earlier`` shares.
+    Labels decide the price. ``meter.extra`` has the bucket of each node that does not train. A node
+    that Ray does not list now gets the labels of the largest of the ``earlier`` shares.
     """
     usual_labels = max(earlier, key=lambda share: share.cpus).labels if earlier else ()
     ids_by_kind: dict[tuple[LabelPairs, Bucket | None], list[str]] = {}
@@ -267,6 +286,8 @@ def _advance_meter(
 
     The server overrules a timesheet that claims an impossible time, or far too little.
     """
+    # Only time in which this server has watched the group counts, less any in which the group was
+    # missing. A planned group is not missing, because it is still being created.
     absent_s = 0.0
     if view.absence is not None and attempt.state is not AttemptState.PLANNED:
         absent_s = view.absence.for_s
@@ -275,6 +296,8 @@ def _advance_meter(
     else:  # the watch has begun again since the last reading
         newly_watched_s = view.watched_s
     new_s = max(0.0, min(now - meter.read_at, newly_watched_s) - absent_s)
+    # ``observed_s`` is how long servers have seen the group exist. Timesheets are checked against
+    # it.
     exists = view.presence in (GroupPresence.PRESENT, GroupPresence.SILENT)
     observed_s = meter.observed_s + new_s if exists else meter.observed_s
     meter = replace(
@@ -293,6 +316,7 @@ def _advance_meter(
     longest_possible_s = max(now - attempt.created_at, observed_s) + CLOCK_SKEW_S
     if not _is_billable(report.timesheet) or adopted.held_s > longest_possible_s:
         return replace(meter, was_overruled=True)
+    # Keep a timesheet that claims too little, but add the rest of the observed time.
     if _falls_short(adopted):
         return replace(adopted, unreported_s=observed_s - adopted.held_s, was_overruled=True)
     return adopted
@@ -314,7 +338,9 @@ def _falls_short(meter: AttemptMeter) -> bool:
 def _adopt(meter: AttemptMeter, sheet: Timesheet, created_at: float) -> AttemptMeter:
     """Replace the meter's unreported time with what ``sheet`` says about it.
 
-    The time between the attempt's creation and the opening of the sheet goes into ``lead_in``.
+    Time that the sheet does not cover goes into ``lead_in``. For the attempt's first sheet, that is
+    the time since the attempt's creation. For a sheet that has started again from zero, it is the
+    old sheet and the gap after it. An update of the known sheet simply replaces it.
     """
     old_sheet = meter.sheet
     if old_sheet is None:
@@ -324,6 +350,7 @@ def _adopt(meter: AttemptMeter, sheet: Timesheet, created_at: float) -> AttemptM
         by_server_clock_s = meter.read_at - sheet.age_s - created_at
         readings = (by_node_clock_s, by_server_clock_s)
         start_s = min((reading for reading in readings if reading >= 0), default=0.0)
+        # Bill no more of that start than the server has watched, or else ``UNWATCHED_START_S``.
         watched_s = max(0.0, meter.unreported_s - sheet.age_s)
         billed_s = min(start_s, max(watched_s, UNWATCHED_START_S))
         meter = replace(meter, lead_in=add_buckets({_first_bucket(sheet): billed_s}))
@@ -337,8 +364,8 @@ def _adopt(meter: AttemptMeter, sheet: Timesheet, created_at: float) -> AttemptM
         meter = replace(
             meter,
             lead_in=add_buckets(meter.lead_in, old_sheet.settled, old_pending, gap),
-            # The new sheet counts from 0, so old steps that are in no period yet make this
-            # negative.
+            # ``meter.steps`` says up to which count of the sheet the steps are posted. The new
+            # sheet counts from 0, so a negative value carries over the old steps that are not.
             steps=min(0, meter.steps - old_sheet.steps),
         )
     return replace(meter, sheet=sheet, unreported_s=0.0)
@@ -391,6 +418,8 @@ def _post_periods(
     settled = add_buckets(meter.lead_in, sheet.settled)
     steps = max(meter.steps, sheet.steps)
     settled_until = attempt.created_at + sum(settled.values())
+    # First make the periods as long as the meter's time. Then divide their time into buckets,
+    # leaving out the seconds that closed periods have already.
     periods = stretch_periods(meter.open, attempt.created_at + meter.held_s, steps - meter.steps)
     periods = fill_periods(
         periods,
@@ -399,8 +428,10 @@ def _post_periods(
         _guess_unsettled_time(attempt, meter),
     )
     if _only_adds_idle_gpus(periods[-1].shares, shares):
-        # Date the change back, because they were already idle while we measured.
+        # Date the change back, because a GPU counts as idle only after ``IDLE_AFTER_S`` without
+        # work.
         periods[-1:] = split_work(periods[-1], IDLE_AFTER_S, shares)
+    # A correction may have shortened the time, so that the last saved periods no longer exist.
     dropped = [
         LedgerPeriod(period.number, period.start, ()) for period in meter.open[len(periods) :]
     ]

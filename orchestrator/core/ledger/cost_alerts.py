@@ -44,6 +44,7 @@ def list_cost_alerts(
         )
     if new.warned and not old.warned:
         when = _describe_time_to_limit(new, spending)
+        # With neither a checkpoint nor a reported step, a suspend may have nothing to save.
         has_no_state = (
             isinstance(owner, Job)
             and owner.kind == "job"

@@ -82,8 +82,10 @@ def forecast_cost(
     """
     until_goal_s = remaining_s(job)
     ends_at = estimated_end(job, now)
+    # Only a training job has an estimated end. One that waits at a cost limit gets a forecast too.
     if not until_goal_s or (ends_at is None and job.reason != Reason.COST_LIMIT_REACHED):
         return CostForecast()
+    # ``ends_at`` may come before the last step, because it includes the job's time limit.
     running_s = until_goal_s if ends_at is None else max(0.0, ends_at - now)
     total_cost = spending.spent + spending.hourly * running_s / HOUR
     known_cost = None if spending.missing else total_cost
@@ -96,6 +98,7 @@ def forecast_cost(
     steps_done = job.step or 0
     steps_left = (job.spec.success.steps or 0) - steps_done
     stop_step = steps_done + int(steps_left * stops_after_s / until_goal_s)
+    # Suggest an amount only for the job's own limit. Other jobs spend from a shared one too.
     suggested_limit = None
     if tightest.owner is job:
         suggested_limit = round_limit_up(MARGIN * max(total_cost, tightest.limit.amount))

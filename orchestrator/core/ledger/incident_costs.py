@@ -2,6 +2,9 @@
 
 Invariant: the incidents add up to the ledger's figure. The one exception is a replacement node that
 has not taken over: it has no incident.
+
+An incident is one failure and its recovery. The ledger stores a job's time as periods of at most an
+hour, with the seconds of each bucket, such as recovery or repeated steps.
 """
 
 from __future__ import annotations
@@ -39,6 +42,8 @@ def divide_failures(
         }
         if not lost_seconds or not outages.incidents:
             continue
+        # A period with ``booked_as`` is about nodes that do not train, here a replacement that
+        # warms up. Any other is about the nodes that train.
         weights = (
             outages.weigh_replacement(period)
             if period.booked_as
@@ -56,7 +61,8 @@ def divide_failures(
 def earliest_cost_at(incidents: Sequence[Incident], first: int) -> float | None:
     """Return the Unix time before which no period counts toward ``incidents[first:]``.
 
-    So the caller need not load earlier periods. None means that any period may count.
+    So the caller need not load earlier periods. None means that any period may count: no earlier
+    incident bounds the time, or the job has lost steps for good, whose time may lie anywhere.
     """
     earlier = [incident.at for incident in incidents[:first] if _stops_training(incident)]
     if not earlier or _has_unsaved_steps(incidents[-1]):
@@ -136,6 +142,7 @@ class _OutageTimeline:
         def measure_gap_s(index: int) -> float:
             return max(self._starts[index] - end, start - self._ends[index])
 
+        # No outage has time in this period, so take the nearer of those before and after it.
         previous_index = max(overlapping.start - 1, 0)
         next_index = min(overlapping.start, last_index)
         return {min(previous_index, next_index, key=measure_gap_s): 1.0}

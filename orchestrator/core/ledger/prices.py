@@ -87,6 +87,7 @@ def compute_rate(prices: Sequence[Price], shares: Sequence[HardwareShare], at: f
     missing = set()
     for share in shares:
         gpu_type = get_label(dict(share.labels), GPU_TYPE)
+        # A row names its GPU type by Ray's label, so put the node's effective type under that name.
         node_labels = {*share.labels, (RAY_GPU_TYPE, gpu_type)}
         # The best row comes first. GPUs and cores each take the first that has their price.
         rows = [price for price in reversed(valid) if price.conditions <= node_labels]

@@ -1,4 +1,9 @@
-"""Sums booked time, derives cost and goodput, and names the largest waste. PURE."""
+"""Sums booked time, derives cost and goodput, and names the largest waste. PURE.
+
+A bucket is a use of time, such as new steps or recovery. An entry's ``shares`` are the hardware
+that a job held, grouped by node labels. A share with ``booked_as`` does not train, and its whole
+cost goes into that bucket.
+"""
 
 from __future__ import annotations
 
@@ -201,6 +206,7 @@ def sum_entries(priced: Iterable[tuple[LedgerEntry, HourlyRate]]) -> LedgerTotal
         gpus = sum(share.gpus for share in entry.shares)
         cpus = sum(share.cpus for share in entry.shares)
         if not entry.booked_as:  # otherwise the training part already has these seconds
+            # At a rate of ``HOUR`` per hour, the seconds stay seconds.
             _add_at_rate(result.seconds, entry.buckets, per_hour=HOUR)
         billed = _separate_idle_gpus(entry)
         _add_at_rate(result.gpu_hours, billed, per_hour=gpus)

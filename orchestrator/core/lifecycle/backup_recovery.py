@@ -29,6 +29,7 @@ def catch_up_job(
         return None
     decision = JobDecision(job, attempt, now)
     if attempt is not None and attempt.state is not AttemptState.ENDED:
+        # An attempt may reach ENDED only through REMOVING.
         decision.set_attempt_state(AttemptState.REMOVING)
         decision.set_attempt_state(
             AttemptState.ENDED,
@@ -36,6 +37,7 @@ def catch_up_job(
             message=attempt.message or FORGOTTEN,
             ended_at=now,
         )
+        # The ended attempt can no longer verify its resumes, so mark them as unverified.
         give_up_verdicts(decision)
         return decision.build_update()
     resources = job.spec.resources

@@ -1,6 +1,9 @@
 """Decides whether a job with ``after`` may start. PURE.
 
 Invariant: only the stored final state of a parent counts. A restart or a suspension is not an end.
+
+A parent is a job that another one names in ``after``. ``job.chain.awaits`` has the ids of the
+parents that have not ended yet.
 """
 
 from __future__ import annotations
@@ -50,12 +53,14 @@ def decide_chained_job(job: Job, parents: Mapping[str, AwaitedJob], now: float) 
         if parents[condition.job].state.final
     }
     unmet = [condition for condition in awaited if condition.job not in ended]
+    # Remember the best member of each sweep that has ended, because inputs use its outputs.
     winners = {job_id: parent.winner for job_id, parent in ended.items() if parent.winner}
     chain = JobDependencies(
         awaits=tuple(condition.job for condition in unmet), winners=job.chain.winners | winners
     )
     if not unmet:
         text = "the jobs in `after` have ended; waiting for the scheduler"
+        # The job has waited for its parents since its submit, except while it was suspended.
         waits = replace(job.waits, awaited_s=max(0.0, now - job.created_at - job.waits.suspended_s))
         released = replace(
             job, chain=chain, reason=Reason.SUBMITTED, message=text, resumed_at=now, waits=waits

@@ -48,6 +48,7 @@ class JobDecision:
         self.must_leave = must_leave  # another job gets its nodes, even if it cannot save
         self._attempt = attempt
         self.reported_texts: list[str] = []
+        # An ended attempt's message came from its group, unless the server has ended it.
         if attempt and attempt.outcome and attempt.reason not in _ENDED_BY_SERVER:
             self.reported_texts.append(attempt.message)
         self._deadlines: list[float] = []
@@ -151,6 +152,7 @@ class JobDecision:
         )
         old = self._old_attempt
         new = self._attempt
+        # A new time to look again needs no saving by itself, so compare the jobs without it.
         new_job = _replace_if_changed(self.job, look_again_at=None)
         changed = has_records or (new_job, new) != (self._old_job, old)
         # The store need not write ranks again that are still the very same tuple.

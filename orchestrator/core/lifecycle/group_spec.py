@@ -70,8 +70,10 @@ def build_group_spec(job: Job, attempt: Attempt, roots: StorageLayout) -> GroupS
     """
     spec = job.spec
     resources = _convert_section(Resources, spec.resources)
+    # A strategy with one process for all devices uses all GPUs of the node by default.
     if spec.one_process and resources.devices_per_node is None:
         resources = replace(resources, devices_per_node=resources.gpus_per_node or None)
+    # ``origin`` is the checkpoint of another job from which this one starts.
     first_step = job.origin.step if job.origin else 0
     resume = (
         None if spec.restart.resume is None else _convert_section(ResumePolicy, spec.restart.resume)
@@ -88,6 +90,7 @@ def build_group_spec(job: Job, attempt: Attempt, roots: StorageLayout) -> GroupS
         resources=resources,
         bundle_url=None if spec.bundle is None else bundle_url(spec.bundle, roots),
         storage_url=storage_url(job.id, spec, roots),
+        # A job that has run before has claimed its folder in storage.
         owns_folder=job.started_at is not None or job.checkpoint_step is not None,
         names_storage=spec.checkpoint.storage is not None,
         checkpoint=_convert_section(CheckpointPolicy, spec.checkpoint),
@@ -99,6 +102,7 @@ def build_group_spec(job: Job, attempt: Attempt, roots: StorageLayout) -> GroupS
         stop_at=job.stop_at,
         revision=job.turn.revision,
         first_generation=attempt.first_generation,
+        # The ``prior_`` fields hand on what earlier attempts have learned.
         prior_failures=job.failures,
         prior_best_step=job.best_step,
         prior_counted_step=job.pace.counted_step,
@@ -107,6 +111,7 @@ def build_group_spec(job: Job, attempt: Attempt, roots: StorageLayout) -> GroupS
         committed_step=job.stored_step or 0,
         origin=job.origin,
         follows_failure=bool(job.open_incidents),
+        # The nodes may have kept the snapshots of a lost attempt for this one.
         inherits=(job.turn.kept_site.attempt, job.turn.kept_site.generation)
         if job.turn.kept_site
         else None,

@@ -2,6 +2,12 @@
 
 Invariants: the user's request comes first; suspended and preempted time does not count toward
 ``timeouts.run_hours``.
+
+A group is the coordinator and agents of an attempt. ``job.desired`` is the user's last request. A
+hold is a reason to keep a job suspended although its user wants it to run, such as a cost limit, or
+the rung at which a sweep compares its members. ``job.turn`` is the job's state in the scheduler,
+and its ``claim`` is the capacity that other jobs are vacating for it. ``job.stored_step`` is the
+step of its newest checkpoint, and ``job.best_step`` the highest that it has finished.
 """
 
 from __future__ import annotations
@@ -64,11 +70,15 @@ def decide_without_group(decision: JobDecision) -> None:
             ended_at=decision.now,
         )
     else:
+        # The job keeps waiting. If it pauses after lost attempts, end that pause when it is over.
         await_retry(decision)
 
 
 def _describe_loss(decision: JobDecision) -> str:
-    """Say what a job loses by ending now. Only an attempt could save its kept snapshots."""
+    """Return the clause that says which steps a job without a group loses by ending now.
+
+    Its nodes may still keep newer snapshots, but only a running attempt could save those.
+    """
     remark = ""
     if decision.job.best_step is not None and decision.job.attempt:
         remark = unsaved_remark(decision.job, decision.attempt)
@@ -100,6 +110,7 @@ def place_job(
         prior_best_step=job.best_step,
     )
     decision.new_attempt(new_attempt)
+    # The wait after a preemption counts as suspended time, and ends here.
     _close_suspension(decision)
     decision.update_job(turn=replace(job.turn, claim=None))
     names = ", ".join(node.label for node in placement.nodes)
@@ -118,6 +129,7 @@ def keep_waiting(
 ) -> JobUpdate:
     """Keep the job in the queue and record why it waits."""
     deadline = run_deadline(job)
+    # For most jobs of a long queue, neither the explanation nor the timer has changed.
     if waiting == saved_explanation(job) and deadline == job.look_again_at:
         return JobUpdate(job, attempt, changed=False)
     decision = JobDecision(job, attempt, now)
@@ -157,6 +169,7 @@ def suspend_job(decision: JobDecision, text: str) -> None:
     """
     if decision.job.attempt:
         attempt = decision.attempt
+        # The message of a suspended attempt says what went wrong, such as a failed save.
         problem = attempt.message if attempt.reason == Reason.SUSPEND_REQUESTED else ""
         text = "; ".join(filter(None, (text, problem, describe_resume_point(decision.job))))
     _close_suspension(decision)
@@ -174,6 +187,7 @@ def keep_held(decision: JobDecision, hold: JobHold) -> None:
     if decision.job.state is not JobState.SUSPENDED:
         _close_suspension(decision)
         decision.update_job(suspended_at=decision.now, turn=replace(decision.job.turn, claim=None))
+    # An attempt that has stopped at its rung has a message only if its save had a problem.
     is_at_rung = decision.job.attempt and decision.attempt.reason == Reason.AT_RUNG
     save_problem = decision.attempt.message if is_at_rung else ""
     parts = (
@@ -188,7 +202,8 @@ def keep_held(decision: JobDecision, hold: JobHold) -> None:
 def requeue_job(decision: JobDecision) -> None:
     """Put a job back into the queue whose attempt ended through no fault of its own.
 
-    It keeps its age, and its run time stands still.
+    Either it had fewer nodes than its script turned out to need, or it was preempted. The job keeps
+    its age in the queue. ``suspended_at`` stops the clock of its run limit.
     """
     if decision.attempt.reason == Reason.TOO_FEW_NODES:
         decision.update_job(turn=replace(decision.job.turn, elastic=False))

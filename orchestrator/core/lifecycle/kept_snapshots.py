@@ -3,6 +3,11 @@
 PURE. ``snapshot_affinity`` brings the job back to them. Invariant: they stay until the job has
 trained again, has ended, or has left them unused for KEEP_S. If a removal then fails or misses a
 node, the search for orphans repeats it.
+
+Snapshots are training state in the nodes' shared memory. A job's site, ``job.turn.site``, names the
+nodes and the generation (one start of all ranks) that last trained with them. A site is kept once
+``waits_since`` is set: its attempt is over, and the snapshots wait for the next one. A ``step`` is
+the decision about one job.
 """
 
 from __future__ import annotations
@@ -27,7 +32,8 @@ UNSEEN_ENDS = (Reason.GROUP_LOST, Reason.NODE_LOST)
 def update_snapshot_site(step: JobUpdate, nodes: Sequence[Node] | None, now: float) -> JobUpdate:
     """Add to a decision where the job's snapshots are, and whether they stay.
 
-    ``nodes``: None if Ray did not answer.
+    While the site is kept, the decision's removals leave the snapshots alone. When it is no longer
+    kept, new removals free them. ``nodes``: None if Ray did not answer.
     """
     job = step.job
     attempt = step.attempt
@@ -42,6 +48,7 @@ def update_snapshot_site(step: JobUpdate, nodes: Sequence[Node] | None, now: flo
     ):
         site = None  # an older KeepStep cannot keep snapshots
     if site and site.is_kept and attempt.state is AttemptState.ENDED and nodes is not None:
+        # The job waits without an attempt. Follow a renamed node, then check the wait's time limit.
         site = replace(site, nodes=update_names(site.nodes, nodes))
         site = _update_waiting_site(site, nodes, now)
         if site is None:  # the snapshots have expired
@@ -71,7 +78,8 @@ def _plan_snapshot_removals(job: Job, attempt: Attempt, site: SnapshotSite) -> l
     last_ended = attempt.number if attempt.state is AttemptState.ENDED else attempt.number - 1
     if site.attempt > last_ended:
         return []
-    # The attempts between these two have passed their snapshots on.
+    # Snapshots can be left with the site's own attempt, and with the last one that has ended. The
+    # attempts between these two have passed theirs on.
     return [RemoveGroup(job.id, number) for number in sorted({site.attempt, last_ended})]
 
 
@@ -99,10 +107,11 @@ def _next_site(job: Job, attempt: Attempt, now: float) -> SnapshotSite | None:
     has_final_outcome = attempt.outcome in (Outcome.SUCCEEDED, Outcome.FAILED)
     if job.desired is DesiredJobState.CANCEL or has_final_outcome:
         return None
-    # Older snapshots would keep taking the memory that was lacking.
+    # The attempt lacked shared memory for its checkpoint, and kept snapshots would go on taking it.
     if attempt.reason == Reason.NO_ROOM_FOR_CHECKPOINT:
         return None
     if site.is_kept or _is_lost_unsaved(job, attempt):
+        # Setting ``waits_since`` marks the site as kept.
         return replace(site, waits_since=site.waits_since or now, ready_nodes=0)
     return None
 
@@ -117,6 +126,7 @@ def _training_site(attempt: Attempt, known: SnapshotSite | None) -> SnapshotSite
     ranks = sorted(attempt.ranks, key=lambda rank: rank.rank)
     if not ranks or any(rank.generation != attempt.generation for rank in ranks):
         return None
+    # A rank that serves, such as a parameter server, neither restores nor makes steps.
     if not all(rank.serves or (rank.restored_at and rank.first_step_at) for rank in ranks):
         return None
     names = {place.index: place.name for place in attempt.nodes}

@@ -2,6 +2,11 @@
 
 Invariant: a lost attempt ends no job, except for a trial. A job that makes no progress waits
 without nodes, longer each time.
+
+An incident is the record of one failure and its recovery. It stays in ``job.open_incidents`` until
+the job trains again. ``job.failures`` are charged to the restart budgets, and ``job.stalled``
+counts the attempts lost in a row without progress. A trial is a short run for a study.
+``job.turn.site`` names the nodes that have the job's snapshots.
 """
 
 from __future__ import annotations
@@ -46,7 +51,8 @@ def lose_attempt(
 ) -> None:
     """End an attempt whose failure another placement may fix.
 
-    ``reported``: the coordinator has already reported the incident.
+    Record the incident and charge the restart budget, then remove the group. ``reported``: the
+    coordinator has reported the incident, so it is recorded and charged already.
     """
     # A storage outage is one incident and costs no budget, however many attempts it ends.
     is_storage = reason is Reason.STORAGE_UNAVAILABLE
@@ -77,13 +83,18 @@ def lose_attempt(
     )
     job = decision.job
     decision.update_job(stalled=0 if has_made_progress(job, decision.attempt) else job.stalled + 1)
+    # A job that is being cancelled or suspended will not recover, so it keeps its state.
     if job.state is not JobState.CANCELLING and job.desired is DesiredJobState.RUN:
         decision.set_job_state(JobState.RECOVERING, Reason.GROUP_LOST, message)
     decision.add_action(RemoveGroup(decision.job.id, decision.attempt.number))
 
 
 def refund_failed_start(decision: JobDecision, without_storage: frozenset[str]) -> None:
-    """Take back the charge for a failed start, if a node has turned out to lack the storage."""
+    """Take back the charge for a failed start, if a node has turned out to lack the storage.
+
+    The failure was then not the job's fault. ``without_storage``: the ids of the nodes that do not
+    share the server's storage.
+    """
     if any(place.node_id in without_storage for place in decision.attempt.nodes):
         # Drop only the launch failures of this attempt.
         charged_failures = tuple(
@@ -148,6 +159,7 @@ def await_retry(decision: JobDecision) -> None:
         decision.decide_again_at(retry_at)
     else:
         decision.update_job(turn=replace(decision.job.turn, retry_at=None))
+        # The job is back in the queue, so let the next pass schedule it at once.
         decision.decide_again_at(decision.now)
 
 
@@ -156,7 +168,7 @@ def count_budget_use(job: Job, now: float) -> dict[FailureClass, tuple[int, int]
     restart = job.spec.restart
     step = job.pace.counted_step or job.best_step
     recent = [failure for failure in job.failures if failure.at > now - restart.window_s]
-    # Several classes of failures can share one budget, which is that of their payer.
+    # Several classes of failures can share one budget. The payer is the class that owns it.
     payers = dict.fromkeys(price.paid_by for price in BUDGET_BY_CLASS.values())
     return {
         payer: (count_spent(recent, payer, restart, step), BUDGET_BY_CLASS[payer].budget(restart))
@@ -176,8 +188,9 @@ def has_made_progress(job: Job, attempt: Attempt) -> bool:
 
 def _build_incident(decision: JobDecision, reason: Reason, message: str, at: float) -> Incident:
     """Return the incident for a loss of the whole attempt that no coordinator has reported."""
-    # The new incident must not overwrite an open one, so it gets a later generation. One with a
-    # number is the restart of a single rank, and has another key anyway.
+    # Incidents are stored by attempt, generation and number. The new one must not overwrite an open
+    # one, so it gets a later generation. An incident with a number is the restart of a single rank,
+    # and cannot collide.
     next_generations = [
         incident.generation + 1
         for incident in decision.job.open_incidents
@@ -194,7 +207,9 @@ def _build_incident(decision: JobDecision, reason: Reason, message: str, at: flo
         kind=FailureClass.INFRASTRUCTURE,
         evidence=message,
         action=FollowUp.RELAUNCH,
+        # For a script that reports no steps, KeepStep counts the optimizer's updates.
         last_step=decision.job.pace.counted_step or _find_last_step(decision),
+        # No agent saw the ranks end, so they may have got further.
         at_least=True,
     )
 
@@ -214,8 +229,10 @@ def _find_last_step(decision: JobDecision) -> int | None:
 def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None) -> None:
     """Record an incident if a lost node cost steps while the attempt ended on purpose.
 
-    Without a ``report``, the whole group was lost. It costs no budget, and has no recovery time,
-    because the job was not to train on. The snapshots stay, in case the node returns.
+    An attempt ends on purpose for a suspend or a preemption, and first saves its state. Without a
+    ``report``, the whole group was lost. The incident costs no budget. It is closed at once,
+    without a recovery time, because the job was not to train on. The snapshots stay, in case the
+    node returns.
     """
     # The snapshots also stay if the save failed without a lost node.
     if report and report.unsaved and decision.attempt.reason in ON_PURPOSE:
@@ -226,7 +243,7 @@ def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None)
     has_lost_nodes = report is None or bool(lost_indexes)
     if not has_lost_nodes or not unsaved_steps(decision.job, decision.attempt):
         return
-    # The full job could not restore the state of one with too few nodes.
+    # An attempt that ended for too few nodes has a state that the job cannot restore at full size.
     if report is None or report.reason != Reason.TOO_FEW_NODES:
         _keep_snapshots(decision)
     if decision.job.open_incidents:  # that incident will count the lost steps
@@ -237,7 +254,8 @@ def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None)
     what = f"node {names}" if lost_indexes else "the group"
     text = f"{what} was lost while the job saved its state to leave its nodes"
     incident = _build_incident(decision, reason, text, decision.now)
-    # Without a report, the next attempt may find the snapshots, or an unreported checkpoint.
+    # Count the steps since the newest checkpoint as lost. Without a report, leave that open,
+    # because the next attempt may find the snapshots, or an unreported checkpoint.
     if report is not None:
         source = Source.STORAGE if decision.job.stored_step else Source.NONE
         incident = with_lost_steps(incident, decision.job.stored_step or 0, source)
@@ -247,6 +265,8 @@ def record_loss_while_leaving(decision: JobDecision, report: GroupReport | None)
     incident = mark_unverified(incident, "The job's events have the verification of its next start")
     decision.record(incidents=(incident,))
     decision.add_event(EventReason.FAILURE, incident.message)
+    # Keep the incident with the site, so that the next attempt's restore can correct its lost
+    # steps.
     _update_site(decision, incident=incident)
 
 

@@ -3,6 +3,10 @@
 PURE. Time counts only in steps, at their median duration. So evaluations, restarts and wrong clocks
 add nothing. A tier is one way of saving: snapshots, their copies or parity on peers, or
 checkpoints.
+
+A tier's lag is the training done since that tier last saved, and ``job.backlog`` has the lags of
+all tiers. In a lag, ``idle_s`` is the training time since a save last made progress, and
+``stall_s`` bounds how long a snapshot stalls the training.
 """
 
 from __future__ import annotations
@@ -44,6 +48,7 @@ def watch_saving(
     The job must already have the other facts of the report.
     """
     old = decision.job.backlog
+    # Restart the lag of each tier that has saved, and note the errors that may explain the others.
     saved_steps = _saved_steps(decision.job, report)
     lags = {
         tier: _reset_after_save(old.lags.get(tier, SaveLag()), step)
@@ -57,8 +62,10 @@ def watch_saving(
     elif report.ranks:
         backlog = _add_new_steps(backlog, decision.job, report, decision.now)
     overdue_lags = {tier: lag for tier, lag in backlog.lags.items() if lag.is_overdue}
+    # Warn when the first tier becomes overdue, and once more if the checkpoints follow later.
     newly_lacks_checkpoints = backlog.lacks_checkpoints and not old.lacks_checkpoints
     if (overdue_lags and old.overdue_since is None) or newly_lacks_checkpoints:
+        # The causes are the job's own words, so the event that quotes one is marked as such.
         decision.reported_texts += [lag.cause for lag in overdue_lags.values()]
         decision.add_event(
             EventReason.SAVING_OVERDUE, _describe_overdue(decision.job, overdue_lags)
@@ -78,12 +85,14 @@ def _saved_steps(job: Job, report: GroupReport) -> dict[SaveTier, int]:
         and job.protection.report.level is ProtectionLevel.SNAPSHOTS
     )
     is_running = report.phase is GroupPhase.RUNNING
-    # Without snapshots, KeepStep saves nothing. But while the ranks do not run, keep watching.
+    # Without snapshots, KeepStep saves nothing, so there is no tier to watch. But tiers that are
+    # watched already stay so while the ranks do not run.
     if not has_snapshots and (is_running or not job.backlog.lags):
         return {}
     saved = {SaveTier.CHECKPOINTS: job.stored_step or 0}
     if report.outcome is not None and job.stored_step == job.best_step:
         return saved  # it has ended with all steps in storage, so memory no longer matters
+    # One rank per node reports the steps that a restart would find there. The oldest counts.
     nodes = [rank.safe for rank in report.ranks if rank.safe]
     if not nodes or job.pace.behind is None or not is_running:
         return dict.fromkeys(job.backlog.lags, 0) | saved  # there is no news about the memory
@@ -113,12 +122,17 @@ def _with_cause(lag: SaveLag, tier: SaveTier, event: GroupEvent) -> SaveLag:
 
 
 def _add_new_steps(backlog: SaveBacklog, job: Job, report: GroupReport, now: float) -> SaveBacklog:
-    """Add the steps since the last report to each tier that has saved nothing meanwhile."""
+    """Add the steps since the last report to each tier that has saved nothing meanwhile.
+
+    Then mark the tiers that have become overdue. ``job.backlog`` still has the lags from before
+    this report.
+    """
     new_steps = max(0, report.step - backlog.step) if report.step and backlog.step else 0
     step_s = max(rank.step_seconds or 0.0 for rank in report.ranks)
     stall_s = max(
         rank.recent_times.checkpoint if rank.recent_times else 0.0 for rank in report.ranks
     )
+    # A long gap between reports counts only in part, because the job may have saved meanwhile.
     trained_s = min(new_steps * step_s, max(MAX_REPORT_GAP_S, step_s))
     lags = {}
     for tier, lag in backlog.lags.items():

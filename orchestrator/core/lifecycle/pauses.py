@@ -3,6 +3,9 @@
 A pause begins when a job recovers, becomes unreachable, or its coordinator reports ``LongPause``.
 It ends with the next step. Most last seconds, so only a long one gets an event of the server, which
 ``messages.build_job_notifications`` turns into a notification.
+
+A ``step`` is the decision about one job, whereas ``job.step`` is its training step. ``pause.since``
+is None while the job does not pause.
 """
 
 from __future__ import annotations
@@ -51,13 +54,18 @@ def is_long_pause(event: JobEvent) -> bool:
 
 
 def _update_pause(step: JobUpdate, now: float) -> JobPause:
-    """Return the job's pause after this decision: continued, just begun, or none."""
+    """Return the job's pause after this decision: continued, just begun, or none.
+
+    A pause continues while the job is in trouble or stays at the same step. The time of the last
+    report outlasts it, because that limits how often pauses are reported.
+    """
     job = step.job
     pause = step.job.pause
-    # A suspend may wait for the storage too.
+    # A job that is being suspended need not train, but its wait for the storage counts as a pause.
     should_progress = job.desired is DesiredJobState.RUN or job.reason == Reason.STORAGE_UNAVAILABLE
     if should_progress and not job.state.final and job.reason != Reason.TAKEN_DOWN:
-        # Without steps, nothing would show that the pause has ended.
+        # A pause of the script counts only if it has steps, or nothing would show that it has
+        # ended.
         counts_steps = job.state is JobState.RUNNING and job.step is not None
         is_at_same_step = counts_steps and job.step == pause.step
         if pause.since is not None and (_is_in_trouble(job) or is_at_same_step):

@@ -1,6 +1,11 @@
 """Learns from a coordinator's reports whether a job can make room for others, and what that costs.
 
 PURE.
+
+To make room, a job saves its state and leaves its nodes. If it cannot save, its coordinator reports
+a ``refusal``, and the job is left alone until ``stays_until``. ``turn`` is the job's state in the
+scheduler. A hold, such as a cost limit, also asks a job to leave. The minimum run is how long a job
+may train on new nodes before it can be preempted.
 """
 
 from __future__ import annotations
@@ -25,7 +30,7 @@ def asks_again_at(turn: SchedulingStatus) -> float:
     stays_until = turn.stays_until or 0.0
     if turn.held_since is None:
         return stays_until
-    # The saved time allows for the long pause, but a held job gets only the short one.
+    # ``stays_until`` was set ``REFUSED_S`` ahead, but a held job is asked after ``HELD_REFUSED_S``.
     return stays_until - (REFUSED_S - HELD_REFUSED_S)
 
 
@@ -39,6 +44,7 @@ def has_overstayed(job: Job, now: float) -> bool:
     if job.turn.unable_to_save is None or not cannot_save(job, now):
         return False
     first_unable_at, last_unable_at = job.turn.unable_to_save
+    # A wait for the storage still lasts. A refusal counts only up to its last report.
     until = now if job.reason == Reason.STORAGE_UNAVAILABLE else last_unable_at
     return until - first_unable_at > EXCUSED_S
 
@@ -73,6 +79,7 @@ def update_scheduling_status(
         turn = replace(turn, can_resume=False)
     if report.checkpoints:
         turn = replace(turn, save_s=report.checkpoints[-1].write_seconds)
+    # Reports repeat a refusal, so start a new pause only after the last one is over.
     if report.nodes is not None and report.nodes.refusal and asks_again_at(turn) < now:
         turn = replace(turn, stays_until=now + REFUSED_S)
     ranks = [
@@ -88,6 +95,8 @@ def update_scheduling_status(
     ):
         turn = replace(turn, can_resume=True)
     turn = replace(turn, elastic=all(rank.elastic for rank in ranks))
+    # The minimum run counts from ``trains_since``, and begins again on other nodes. To notice that,
+    # ``lineup`` keeps the number and a hash of the nodes that train.
     active_nodes = tuple(dict.fromkeys(rank.node_index for rank in ranks))
     signature = (len(active_nodes), hash(active_nodes))
     old_node_count, _ = turn.lineup

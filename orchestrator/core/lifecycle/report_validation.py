@@ -161,6 +161,7 @@ class _ReportValidator:
     def validate(self, view: GroupView) -> GroupView:
         """Return the view with the valid parts of its report, and the first problem, if any."""
         try:
+            # ``sanitize`` holds each field to its declared type, and lists what it had to drop.
             report, self._problems = sanitize(
                 GroupReport, self._skip_history(view.report), "report"
             )
@@ -188,7 +189,8 @@ class _ReportValidator:
             ),
             "checks": _skip_saved(report.checks, "at", self._attempt.checks_seen),
         }
-        # ``can_resume`` depends on all warnings, also those that release 0.1 has saved.
+        # While it is unknown whether the job can resume, keep its saved events too. That is decided
+        # from all its warnings, also those that release 0.1 has saved.
         if self._job.turn.can_resume is not None:
             news["events"] = _skip_saved(report.events, "seq", self._attempt.events_seen)
         return vars(report) | news
@@ -203,7 +205,8 @@ class _ReportValidator:
             and report.nodes.copy_bytes
             and len(report.nodes.lineup or ()) != 1
         ):
-            # Only a job on one node gets a copy holder. ``copy_holders`` limits the size for those.
+            # ``copy_bytes`` asks for memory on another machine, for a copy of the snapshot. Only a
+            # job that trains on one node may ask, and ``copy_holders`` limits the size for those.
             report = replace(report, nodes=replace(report.nodes, copy_bytes=0))
         restore = report.first_restore
         if restore and (

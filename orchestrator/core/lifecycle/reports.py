@@ -3,6 +3,12 @@
 Invariants: only a newer report or one with an outcome changes anything; best step and generation
 never decrease, even if a restarted coordinator reports lower values. Only a rollback lowers the
 best step.
+
+A generation is one start of all ranks. An incident is one failure and its recovery, and stays in
+``job.open_incidents`` until the job trains again. ``report.first_restore`` is the state with which
+this attempt took over from earlier ones. A ``counted_step`` is set if the script reports no steps,
+so that KeepStep counts its optimizer's updates instead. Each new coordinator of an attempt has a
+higher term, and numbers its reports and events from term * ``TERM_NUMBERS``.
 """
 
 from __future__ import annotations
@@ -61,9 +67,12 @@ def record_report_problem(decision: JobDecision, problem: str) -> None:
 def refuse_outdated(report: GroupReport, job: Job, attempt: Attempt) -> GroupReport:
     """Count the attempt as lost if a new coordinator has begun with an outdated state.
 
-    That is a state from before a generation that trained. Agents get the state with each launch,
-    so a copy that only lags has that generation.
+    A coordinator that takes over begins with the state that the agents have kept. That state is
+    outdated if it is from before the newest generation that has trained. A copy that merely lags is
+    not, because agents get the state with each launch. The report then loses its history, which
+    must not overwrite what the server knows. Any outcome that it has stays.
     """
+    # The site names the newest attempt and generation that have trained with snapshots.
     trained_site = job.turn.site
     takeover_generation = report.takeover_generation
     is_new_coordinator = report.version // TERM_NUMBERS > attempt.report_version // TERM_NUMBERS
@@ -83,6 +92,8 @@ def refuse_outdated(report: GroupReport, job: Job, attempt: Attempt) -> GroupRep
 
 def apply_report(decision: JobDecision, report: GroupReport) -> None:
     """Record the facts of a report. ``transitions`` decides about the job's state."""
+    # The job has written these texts, so a message that quotes one is marked as coming from the
+    # job.
     decision.reported_texts += [
         report.message,
         report.unsaved or "",
@@ -93,6 +104,7 @@ def apply_report(decision: JobDecision, report: GroupReport) -> None:
     if report.version <= decision.attempt.report_version and report.outcome is None:
         return
     new_events = [event for event in report.events if event.seq > decision.attempt.events_seen]
+    # The next calls compare the report with the old state, which ``_record_progress`` overwrites.
     _record_news(decision, report, new_events)
     if report.nodes is not None:
         _release_nodes(decision, report.nodes)
@@ -104,18 +116,25 @@ def apply_report(decision: JobDecision, report: GroupReport) -> None:
     decision.update_job(
         turn=update_scheduling_status(decision.job, decision.attempt, report, decision.now)
     )
+    # This attempt's first restore shows how many steps the failures of earlier attempts have cost.
     _count_lost_steps(decision, report)
     _recount_loss_while_leaving(decision, report)
+    # Look for a node that is slow or keeps failing. A new stage is another training in the same
+    # script, whose speed cannot be compared with the last one's.
     has_new_stage = any(event.reason == EventReason.STAGE_STARTED for event in new_events)
     watch_nodes(decision, report, has_new_stage)
-    if report.started_at is not None:
+    if report.started_at is not None:  # the attempt has begun to train
         _close_earlier_incidents(decision, report, report.started_at)
+    # React to a resume that gave other results, and to saves that are overdue.
     pause_if_differs(decision, report)
     watch_saving(decision, report, new_events)
 
 
 def _record_progress(decision: JobDecision, report: GroupReport) -> None:
-    """Copy the report's steps, ranks, metrics, failures and speed to the job and its attempt."""
+    """Copy the report's steps, ranks, metrics, failures and speed to the job and its attempt.
+
+    A report may lack values, for example right after a restart. The known ones then stay.
+    """
     job = decision.job
     generation = max(job.generation, report.generation)
     decision.update_attempt(
@@ -138,6 +157,7 @@ def _record_progress(decision: JobDecision, report: GroupReport) -> None:
         saving=report.saving,
         protection=report.protection or job.protection,
         generation=generation,
+        # Generations count from 0 over all attempts, so each further one is a restart.
         restarts=max(0, generation),
         failures=trim_failures(failures, restart),
         started_at=job.started_at or report.started_at or _find_first_rank_start(report),
@@ -147,6 +167,7 @@ def _record_progress(decision: JobDecision, report: GroupReport) -> None:
         decision.update_job(
             pace=decision.job.pace.after(report.attempt, len(ranks), report.timesheet)
         )
+    # This is how many steps the job would repeat from its snapshots.
     behind = SnapshotLag.of(ranks)
     decision.update_job(
         pace=replace(decision.job.pace, behind=behind, counted_step=report.counted_step)
@@ -171,7 +192,8 @@ def _follow_rollback(decision: JobDecision, report: GroupReport) -> None:
         return
     for rollback in report.protection.rollbacks:
         if rollback.is_done and rollback not in decision.job.protection.rollbacks:
-            # Up to the step that it started from, the job has no checkpoint of its own.
+            # A job may have started from another job's checkpoint, its origin. If it rolls back
+            # that far, it has no checkpoint of its own.
             start_step = decision.job.origin.step if decision.job.origin else 0
             has_own_checkpoint = rollback.good_step > start_step
             decision.update_job(
@@ -220,7 +242,8 @@ def _record_news(decision: JobDecision, report: GroupReport, events: list[GroupE
     )
     commit_times = [checkpoint.committed_at for checkpoint in report.checkpoints]
     checkpoints = _records_after(report.checkpoints, commit_times, attempt.checkpoints_seen)
-    # Incidents may change until a later generation trains, which closes them.
+    # An incident may change until a later generation trains, which closes it. So save the recent
+    # ones with each report, and all of them when training begins or the attempt ends.
     incidents = [
         incident
         for incident in report.incidents
@@ -240,6 +263,7 @@ def _record_news(decision: JobDecision, report: GroupReport, events: list[GroupE
             "its coordinator keeps only the newest",
         )
     decision.record(events=new_events, checkpoints=checkpoints, pruned=report.pruned, checks=checks)
+    # ``report_validation`` uses this running size to limit the events of an attempt.
     added_size = sum(EVENT_OVERHEAD + len(event.message) for event in events)
     event_size = attempt.intake.event_size + added_size
     decision.update_attempt(
@@ -325,8 +349,8 @@ def merge_open_incidents(
 def _count_lost_steps(decision: JobDecision, report: GroupReport) -> None:
     """Work out the lost steps of the incidents that earlier attempts have left open.
 
-    They follow from the step that this attempt first restored. Its own incidents have all later
-    losses.
+    They are the steps between where the old ranks stood and the step that this attempt first
+    restored. Any later loss belongs to one of this attempt's own incidents.
     """
     restore = report.first_restore
     earlier = tuple(
@@ -335,9 +359,12 @@ def _count_lost_steps(decision: JobDecision, report: GroupReport) -> None:
     if restore is None or not earlier or report.counted_step is not None:
         return
     updated = earlier
-    # A history proves that the script reports steps, even if none has reached the server.
+    # ``restore.last`` is the last step in the job's stored metrics. It proves that the script
+    # reports steps, even if none has reached the server.
     if restore.last:
         updated = tuple(_with_last_step(incident) for incident in earlier)
+    # Both calls return only the incidents that they change. The first sets the lost steps. The
+    # second adds those that the metrics show, but that no agent had reported.
     resumed = resume_outage(updated, restore.step, restore.source, restore.newest_step)
     updated = merge_open_incidents(updated, tuple(resumed))
     corrected = correct_outage(updated, restore.last, decision.job.created_at)
@@ -356,7 +383,8 @@ def _with_last_step(incident: Incident) -> Incident:
 def _recount_loss_while_leaving(decision: JobDecision, report: GroupReport) -> None:
     """Correct the incident of a node that was lost while an earlier attempt saved to leave.
 
-    Only this attempt's first restore shows how many steps that has cost.
+    That attempt was being suspended or preempted. Its incident is closed, and waits in
+    ``site.incident``, because only this attempt's first restore shows how many steps it has cost.
     """
     site = decision.job.turn.site
     restore = report.first_restore
@@ -398,14 +426,16 @@ def _close_earlier_incident(
         return _with_counted_steps(close_incident(incident, recovered_at), report)
     if incident.resumed_step is None:  # coordinators of 0.2 report no first restore
         incident = with_lost_steps(incident, report.resumed_step, report.restored_from)
+    # The script may have gone on to a later training without snapshots, whose lost steps add to it.
     return with_later_loss(close_incident(incident, recovered_at), job.protection.later_stage)
 
 
 def _with_counted_steps(incident: Incident, report: GroupReport) -> Incident:
-    """Add to an incident where a script resumed whose steps KeepStep counts itself.
+    """Add the resumed and lost steps to an incident of a script that reports no steps itself.
 
-    That figure counts only after a new step, or if the script has started over. An attempt also
-    counts as started if a drain or the script's end comes first.
+    The reported ``resumed_step`` is trusted only once the script has made a new step, or has
+    started over. That the attempt has started is not enough: it also counts as started if a drain
+    or the script's end comes first.
     """
     has_new_step = (report.counted_step or 0) > (incident.last_step or 0)
     has_started_over = report.resumed_step == 0

@@ -1,6 +1,9 @@
 """Notices that a job stays slower than it was, or keeps waiting for one node. PURE.
 
 It samples the median step time, which evaluations, saves and single stalls do not change.
+
+``speed`` holds the job's recent samples, its usual step time, and the time that waiting for one
+slow node has cost. ``trial_moves`` moves the job once that loss reaches ``tolerated_loss_s``.
 """
 
 from __future__ import annotations
@@ -35,9 +38,10 @@ def tolerated_loss_s(job: Job) -> float:
 def sample_speed(
     decision: JobDecision, speed: SpeedSamples, ranks: Sequence[RankReport]
 ) -> SpeedSamples:
-    """Take a sample if one is due, and report a slowdown.
+    """Return ``speed`` with a new sample if one is due, and report a slowdown.
 
-    A script with counted steps gets none, because we cannot see its stages.
+    A script that reports no steps gets no samples. KeepStep only counts its optimizer's updates,
+    and cannot see when it begins another training with another speed.
     """
     total = decision.job.pace.total
     elapsed_s = total.stepping_s - speed.trained_s
@@ -47,11 +51,12 @@ def sample_speed(
     if step_s <= 0 or any(rank.counted for rank in ranks):
         return speed
     bottleneck = find_bottleneck(decision.attempt, decision.job.spec)
-    # One sample says little about a long gap.
+    # Limit the time that this sample stands for, because it says little about a long gap.
     sampled_s = min(elapsed_s, 2 * max(SAMPLE_S, SAMPLE_STEPS * step_s))
     slow_node_id = _find_slow_node(bottleneck, ranks, step_s)
     speed = _count_loss(speed, slow_node_id, bottleneck.share or 0.0, sampled_s)
     times = (*speed.step_times, step_s)[-LASTING_SAMPLES:]
+    # The loss need not grow beyond the amount at which the job moves.
     lost_s = min(speed.lost_s, tolerated_loss_s(decision.job))
     speed = replace(
         speed, trained_s=total.stepping_s, steps=total.steps, step_times=times, lost_s=lost_s
@@ -64,8 +69,8 @@ def _find_slow_node(
 ) -> str | None:
     """Return the id of the node that the job keeps waiting for.
 
-    The verdict uses the means of several minutes. If the median step is faster, the delay was rare
-    or is over.
+    The verdict uses the means of several minutes. If the current median step, ``step_s``, is
+    clearly faster than that mean, the delay was rare or is over, and no node is returned.
     """
     slow_rank = next((rank for rank in ranks if rank.rank == bottleneck.rank), None)
     if slow_rank is None or (bottleneck.share or 0.0) < SLOW_SHARE:
@@ -105,10 +110,12 @@ def _report_slowdown(
         return speed
     if usual_s is None or max(times) < usual_s:  # all samples are faster than usual
         return replace(speed, usual_s=max(times))
+    # A slowdown needs every sample to have lost at least ``SLOW_SHARE`` of the usual speed.
     has_fast_sample = (1 - SLOW_SHARE) * min(times) < usual_s
     if len(times) < LASTING_SAMPLES or has_fast_sample:
         return speed
-    if bottleneck.node:  # the job has written that name
+    # The node's name comes from the job's report, so mark the message as quoting the job.
+    if bottleneck.node:
         decision.reported_texts.append(bottleneck.message)
     text = (
         f"the job has slowed down: a step takes {format_duration(median(times))} instead of "

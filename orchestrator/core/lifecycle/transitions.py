@@ -14,6 +14,13 @@ Invariants
 
 A live attempt goes through ``RULES`` in order. A rule returns True if it has decided, and then no
 later rule runs.
+
+A group is the coordinator and agents of an attempt. An attempt is PLANNED until its group answers,
+then ACTIVE, ENDING once asked to end, REMOVING once it is over, and at last ENDED. While it ends,
+``attempt.reason`` remembers why. A group is PRESENT if it reports, SILENT if it exists but does
+not, ABSENT if Ray does not know it, and UNKNOWN if Ray does not answer. A hold, such as a cost
+limit, suspends a job although its user wants it to run. ``must_leave`` means that another job gets
+the nodes even if this one cannot save. A takedown is `keepstep down`, a shutdown or an upgrade.
 """
 
 from __future__ import annotations
@@ -123,15 +130,19 @@ def decide_job(
 ) -> JobUpdate:
     """Decide about one job.
 
+    There are three cases: the job has no group, its group is being removed, or its attempt is live.
+    For a live one, record the group's report, then apply ``RULES``.
+
     ``view``: required unless the attempt is ENDED or missing; ``removed``: whether the removal had
-    finished before this observation; ``problem``: why the removal failed; ``without_storage``: see
-    ``ClusterView``.
+    finished before this observation; ``problem``: why the removal failed; ``without_storage``: the
+    ids of the nodes that do not share the server's storage.
     """
     decision = JobDecision(job, attempt, now, hold, must_leave)
     if attempt is None or attempt.state is AttemptState.ENDED:
         decide_without_group(decision)
         return decision.build_update()
     assert view is not None, f"{job.id}: attempt {attempt.number} was not looked at"
+    # A final job must leave nothing behind.
     if job.state.final and attempt.state is not AttemptState.REMOVING:
         decision.set_attempt_state(AttemptState.REMOVING)
     if decision.attempt.state is AttemptState.REMOVING:
@@ -143,7 +154,7 @@ def decide_job(
     report = _find_new_report(view, attempt)
     if report is not None:
         report = explain_missing_files(refuse_outdated(report, job, attempt), job)
-    # A new coordinator has nothing to report until it finds its agents.
+    # A new coordinator sends only stale reports until it finds its agents, so it counts as silent.
     is_report_stale = view.presence is GroupPresence.PRESENT and report is None
     presence = GroupPresence.SILENT if is_report_stale else view.presence
     unreachable_text = _track_reachability(decision, presence)
@@ -165,6 +176,7 @@ def begin_takedown(job: Job, attempt: Attempt, now: float) -> JobUpdate | None:
     if not is_live or job.desired is not DesiredJobState.RUN:
         return None
     decision = JobDecision(job, attempt, now)
+    # With this reason, ``_handle_suspend`` ends the group in the next pass.
     decision.update_attempt(reason=str(Reason.TAKEN_DOWN))
     return decision.build_update()
 
@@ -172,7 +184,8 @@ def begin_takedown(job: Job, attempt: Attempt, now: float) -> JobUpdate | None:
 def record_takedown(job: Job, attempt: Attempt | None, now: float) -> JobUpdate | None:
     """Record that `keepstep down` ended the job's group, which costs no restart budget.
 
-    Return None if there is nothing to record.
+    Return None if there is nothing to record: the attempt has ended, or is ending for another
+    reason, or the user no longer wants the job to run.
     """
     if attempt is None or attempt.state is AttemptState.ENDED:
         return None
@@ -182,6 +195,7 @@ def record_takedown(job: Job, attempt: Attempt | None, now: float) -> JobUpdate 
     if is_ending and attempt.reason != Reason.TAKEN_DOWN:
         return None
     decision = JobDecision(job, attempt, now)
+    # An attempt that had reported its end would be REMOVING by now, so this one was cut off.
     if attempt.state is not AttemptState.REMOVING:
         unsaved = "its newest state was not saved"
         decision.set_attempt_state(
@@ -259,7 +273,8 @@ def _find_new_report(view: GroupView, attempt: Attempt) -> GroupReport | None:
 def _handle_outcome(decision: JobDecision, group: ObservedGroup) -> bool:
     """Begin to remove an attempt whose group has reported how it ended. Return whether it has.
 
-    The outcome and the reason that are saved here decide about the job's next state.
+    The outcome and the reason that are saved here decide about the job's next state. The cases are:
+    the group gave up its nodes by itself, it ended during a suspend, it was lost, or the job ends.
     """
     report = group.report
     if report is None or report.outcome is None:
@@ -288,8 +303,8 @@ def _handle_outcome(decision: JobDecision, group: ObservedGroup) -> bool:
             message = _describe_failed_save(report)
         _begin_removal(decision, outcome=outcome, reason=reason, message=message, ended_at=ended_at)
     elif outcome is Outcome.LOST or (outcome is Outcome.STOPPED and not was_asked_to_end):
-        # The coordinator may have an open incident for it. One with a number is about a single
-        # rank.
+        # An open incident in the report is the coordinator's own record of this loss. One with a
+        # number is only about a single rank, and does not count.
         reported = any(
             incident.recovered_at is None and not incident.number for incident in report.incidents
         )
@@ -351,7 +366,8 @@ def _is_suspending(decision: JobDecision) -> bool:
 def _has_overrun_hold(decision: JobDecision) -> bool:
     """Record since when a job is held, and return whether its time to pause and save is over.
 
-    The server then suspends it. Otherwise a job that cannot pause would have no cost limit.
+    A held job is first asked to pause by itself. If it has not by then, the server suspends it.
+    Otherwise a job that cannot pause would have no cost limit.
     """
     turn = decision.job.turn
     held_since = None
@@ -359,6 +375,7 @@ def _has_overrun_hold(decision: JobDecision) -> bool:
         held_since = turn.held_since or decision.now
     if held_since != turn.held_since:
         decision.update_job(turn=replace(turn, held_since=held_since))
+    # A cancel, a user's suspend and the run limit end the attempt by their own rules.
     if (
         held_since is None
         or decision.job.desired is not DesiredJobState.RUN
@@ -370,7 +387,7 @@ def _has_overrun_hold(decision: JobDecision) -> bool:
         two_saves_s = 2 * min(turn.save_s, FINAL_SAVE_S)
         pausing_s = grace_period("auto", decision.attempt.ranks) + two_saves_s
         due_at += PAUSE_WITHIN_S + pausing_s
-    if decision.attempt.have_all_ranks_succeeded:
+    if decision.attempt.have_all_ranks_succeeded:  # it only has to store its results
         due_at += FINISH_WITHIN_S
     if decision.now < due_at:
         decision.decide_again_at(due_at)
@@ -418,7 +435,8 @@ def _handle_suspend(decision: JobDecision, group: ObservedGroup) -> bool:
             decision.job.state, Reason.STORAGE_UNAVAILABLE, f"{why}; {group.report.message}"
         )
     elif decision.job.reason != Reason.STORAGE_UNAVAILABLE:
-        # A storage reason must stay until the group has ended, see ``_may_wait_for_storage``.
+        # Once the job has waited for its storage, that reason stays until the group has ended,
+        # because it is what lifts the deadline in ``_may_wait_for_storage``.
         decision.set_job_state(
             decision.job.state,
             reason,
@@ -438,7 +456,8 @@ def _may_wait_for_storage(decision: JobDecision) -> bool:
 
     Limits of cost and time still apply.
     """
-    # A job can fake an outage, and must not defy an operator or the queue.
+    # A job can fake an outage. So it gets no extra time if an operator has suspended it, or if
+    # another job waits for its nodes.
     if decision.job.suspended_by is not None or decision.must_leave:
         return False
     deadline = run_deadline(decision.job)
@@ -487,6 +506,7 @@ def _handle_absence(decision: JobDecision, group: ObservedGroup) -> bool:
     The attempt is lost once its ranks have certainly ended. Until then, the job only waits.
     """
     absence = group.view.absence
+    # An ENDING attempt is left to ``_end_group``, which notices by itself that the group is gone.
     if (
         group.presence is not GroupPresence.ABSENT
         or absence is None
@@ -512,15 +532,21 @@ def _handle_absence(decision: JobDecision, group: ObservedGroup) -> bool:
 
 
 def _handle_start_timeout(decision: JobDecision, group: ObservedGroup) -> bool:
-    """Give up an attempt whose group takes too long to get ready. Return whether it has."""
+    """Give up an attempt whose group takes too long to get ready. Return whether it has.
+
+    The coordinator has the same time limit, and can say more about the cause. So the server waits
+    ``START_MARGIN_S`` longer.
+    """
     is_getting_ready = decision.attempt.state is AttemptState.PLANNED or (
         group.report is not None
         and group.report.phase in (GroupPhase.PLACING, GroupPhase.WARMING)
         and decision.attempt.started_at is None
     )
+    # While Ray does not answer, we cannot tell how far the group is.
     if not is_getting_ready or group.presence is GroupPresence.UNKNOWN:
         return False
     start_s = decision.job.spec.timeouts.start_s
+    # Once the group exists, its nodes get extra time to build a runtime or to fetch inputs.
     needs_preparation = (
         decision.attempt.state is not AttemptState.PLANNED
         and build_group_spec(decision.job, decision.attempt, group.roots).prepares
@@ -588,6 +614,7 @@ def _follow_report(decision: JobDecision, group: ObservedGroup) -> bool:
     if phase_state is None:
         return True
     state, reason, text = phase_state
+    # The job is past its start, so a group that reports a starting phase has a new coordinator.
     if state is JobState.STARTING and decision.job.state in (JobState.RUNNING, JobState.RECOVERING):
         state = JobState.RECOVERING
         reason = Reason.RECOVERING
@@ -624,13 +651,14 @@ def _end_group(
     """
     if decision.attempt.state is not AttemptState.ENDING:
         decision.set_attempt_state(AttemptState.ENDING)
+        # The time limit counts from now. The view still has the time spent in the previous state.
         group = replace(group, view=replace(group.view, in_state_s=0.0))
     limit_s = _time_to_end_s(decision, grace_s, save)
     if will_resume and _may_wait_for_storage(decision):
-        left_s = END_MARGIN_S  # in each pass, so the time is never up
+        left_s = END_MARGIN_S  # renewed in each pass, so the time is never up
     else:
         left_s = limit_s - group.view.in_state_s
-    if _is_over(decision, group.view):
+    if _is_over(decision, group.view):  # the group is gone, and its ranks have certainly ended
         if will_resume:
             record_loss_while_leaving(decision, report=None)
         _begin_removal(decision, message="its group disappeared before it reported an outcome")
@@ -646,11 +674,14 @@ def _end_group(
 
 
 def _time_to_end_s(decision: JobDecision, grace_s: float, save: bool) -> float:
-    """Return how long the group may take to end before it is removed."""
+    """Return how long the group may take to end before it is removed.
+
+    Beyond the grace period and a margin, it gets ``FINAL_SAVE_S`` if it is expected to save.
+    """
     has_answered = decision.attempt.report_version > 0
     if not has_answered:  # so it has nothing to save
         return grace_s + END_MARGIN_S if _is_suspending(decision) else NEVER_ANSWERED_S
-    # A cancel is also how users give up a silent group.
+    # A silent group gets no time to save on a cancel, which is how users give such a group up.
     responds = _has_responded(decision, within_s=END_MARGIN_S)
     # If all ranks have finished, the last checkpoint is being written.
     if _is_suspending(decision) or decision.attempt.have_all_ranks_succeeded or (save and responds):
@@ -660,7 +691,8 @@ def _time_to_end_s(decision: JobDecision, grace_s: float, save: bool) -> float:
 
 def _begin_removal(decision: JobDecision, outcome: Outcome | None = None, **facts: Any) -> None:
     """Mark the attempt as REMOVING, and remove its group. ``facts``: more of its fields."""
-    # If the server has preempted the job, no report says why.
+    # The attempt has this reason already if the server has preempted a job that could not save. No
+    # report explains that, so begin the message with it, unless the attempt ends otherwise.
     was_preempted = decision.attempt.reason == Reason.PREEMPTED
     if was_preempted and facts.get("reason", Reason.PREEMPTED) == Reason.PREEMPTED:
         facts["message"] = "; ".join(filter(None, (OVERSTAYED, facts.get("message"))))
@@ -675,6 +707,9 @@ def _handle_removal(
     """Remove the group of a REMOVING attempt until it is certainly gone. Then end the attempt.
 
     ``removed``: a removal had finished before this ``view``. ``problem``: why the last one failed.
+
+    The first case that applies wins: note a new cancel, wait for ranks that may still run on an
+    unreachable node, end the attempt if its group is gone, or explain a failed removal.
     """
     job = decision.job
     attempt = decision.attempt
@@ -710,6 +745,7 @@ def _handle_removal(
         return
     elif removed and view.presence is GroupPresence.ABSENT:
         decision.set_attempt_state(AttemptState.ENDED)
+        # The ended attempt can no longer verify its resumes, so mark them as unverified.
         give_up_verdicts(decision)
         if not job.state.final:
             _settle_after_removal(decision)
@@ -730,8 +766,9 @@ def _explain_slow_removal(decision: JobDecision, why: str) -> None:
 def _settle_after_removal(decision: JobDecision) -> None:
     """Set the job's next state after its attempt was removed completely."""
     if has_made_progress(decision.job, decision.attempt):
-        decision.update_job(stalled=0)
+        decision.update_job(stalled=0)  # the count of attempts lost in a row without progress
     _set_next_state(decision)
+    # Forget the part of the scheduler's state that was about the ended attempt.
     turn = replace(
         decision.job.turn,
         claim=None,
@@ -788,6 +825,7 @@ def _hold_or_requeue(decision: JobDecision) -> None:
     """Put a job that should still run back into the queue, unless a hold keeps it suspended."""
     job = decision.job
     attempt = decision.attempt
+    # A member of a sweep that has stopped at its rung waits there until the sweep promotes it.
     hold = make_rung_hold(job) if attempt.reason == Reason.AT_RUNG else decision.hold
     if hold:
         keep_held(decision, hold)
@@ -802,4 +840,5 @@ def _hold_or_requeue(decision: JobDecision) -> None:
             f"waiting for nodes after `keepstep down` or a shutdown; {describe_resume_point(job)}",
         )
     else:
+        # The attempt was lost, so the job may have to pause before its next one.
         relaunch_job(decision)

@@ -3,6 +3,12 @@
 The move is the test: the node is blamed only if the job is well afterwards. PURE. Invariant: the
 job asks for the other node as for a spare. So it preempts no job, never shrinks, and trains on if
 no node is free.
+
+``history`` is what the job remembers about its nodes: crashes, speed samples, and its one current
+move. A move is either for crashes or for speed. It is only asked for until it has a ``successor``,
+the node that has taken over the rank. Then it is judged after ``proof_s`` of training. ``places``
+has the node of each training rank. Times named ``trained_s`` are on the job's own clock, which runs
+only during new steps.
 """
 
 from __future__ import annotations
@@ -54,10 +60,13 @@ NodesByRank = Mapping[int, NodePlace]
 def find_unwanted_node(job: Job, attempt: Attempt, now: float) -> int | None:
     """Return the index of the node that the job wants to leave, or None if it asks for no move."""
     history = job.turn.node_history
+    # A move with a successor has taken place already.
     if history.move is None or history.move.successor is not None:
         return None
+    # A job that would lose steps moves only at its next failure, and pays for the other node until
+    # then. So it stops asking after an hour without a crash.
     if not _moves_without_loss(job) and all(now - crash.at > HOUR for crash in history.crashes):
-        return None  # it can only move at its next failure, and would pay for the spare until then
+        return None
     for place in attempt.nodes:
         if place.node_id == history.move.node.node_id:
             return place.index
@@ -70,13 +79,17 @@ def _moves_without_loss(job: Job) -> bool:
 
 
 def watch_nodes(decision: JobDecision, report: GroupReport, has_new_stage: bool) -> None:
-    """Begin, follow and judge the job's trial move. Job and attempt know the report already."""
-    if decision.job.spec.trial:  # a move would spoil its measurement
+    """Record the job's crashes and speed, then begin, follow or judge its trial move.
+
+    Job and attempt must have taken in the report already. ``has_new_stage``: the script has begun
+    another training, whose speed cannot be compared with the last one's.
+    """
+    if decision.job.spec.trial:  # a move would spoil the measurement of a study's short run
         return
     history = _add_crashes(decision, decision.job.turn.node_history, report.incidents)
     if has_new_stage:
         history = _reset_speed(decision, history, history.speed.ranks)
-    # The names in a report are not validated.
+    # Take the nodes from the attempt, because the node names in a report are not validated.
     places_by_index = {place.index: place for place in decision.attempt.nodes}
     ranks = [
         rank
@@ -90,6 +103,7 @@ def watch_nodes(decision: JobDecision, report: GroupReport, has_new_stage: bool)
         if len(ranks) != history.speed.ranks:
             history = _reset_speed(decision, history, len(ranks))
         history = replace(history, speed=sample_speed(decision, history.speed, ranks))
+    # ``places`` shows where the job runs only if every active node has reported its ranks.
     is_active = report.phase in (GroupPhase.RUNNING, GroupPhase.RECOVERING)
     if is_active and _has_all_ranks(decision.attempt, report):
         if history.move and history.move.successor:
@@ -120,8 +134,8 @@ def _trained_s(decision: JobDecision) -> float:
 def _reset_speed(decision: JobDecision, history: NodeHistory, ranks: int) -> NodeHistory:
     """Drop the speed samples and any move for speed, after a new stage or number of ``ranks``."""
     move = None if history.move and history.move.is_for_speed else history.move
-    # A rank takes the median of its last RING steps. Until half of them are new, earlier steps or
-    # the warm-up decide it.
+    # A rank reports the median of its last ``RING_STEPS`` steps. Until half of them are new,
+    # earlier steps or the warm-up decide that median, so the next sample waits that long.
     sample_from_step = decision.job.pace.total.steps + RING_STEPS // 2
     speed = SpeedSamples(ranks=ranks, trained_s=_trained_s(decision), steps=sample_from_step)
     return replace(history, speed=speed, move=move)
@@ -129,10 +143,11 @@ def _reset_speed(decision: JobDecision, history: NodeHistory, ranks: int) -> Nod
 
 def _is_crash(incident: Incident) -> bool:
     """Return whether an incident ended a generation, and its blamed rank's node may be at fault."""
+    # An incident with a number has restarted only a single rank.
     if incident.blamed_rank is None or incident.number:
         return False
-    # A hang counts only if its cause is unknown. Infrastructure hangs come from a SIGSTOP or a
-    # drill.
+    # A hang counts only if its cause is unknown. One that is classed as infrastructure comes from a
+    # SIGSTOP or an injected fault, and says nothing about the node.
     if incident.cause == FailureCause.HANG:
         return incident.kind is FailureClass.UNKNOWN
     return gives_strike(incident)
@@ -190,13 +205,14 @@ def _move_for_crashes(
     rank = _find_rank(places, node_id)
     if rank is None:
         return None
-    # The crashes have recently followed the job to this node, so another move would not help
-    # either.
+    # A failed move is recorded under the node that it led to. If the crashes have recently followed
+    # the job to this node, another move would not help either.
     if any(
         result.node_id == node_id and not result.is_for_speed
         for result in _recent_failed_moves(decision, history)
     ):
         return None
+    # The job counts as well once it has trained for several times its longest gap between crashes.
     crash_times = [crash.trained_s for crash in history.crashes if crash.node_id == node_id]
     longest_gap_s = max(later - earlier for earlier, later in pairwise(crash_times))
     _announce_move(decision, f"ranks have failed {count} times on node {places[rank].label}")
@@ -211,10 +227,12 @@ def _move_for_speed(
     move = history.move
     if speed.lost_s < tolerated_loss_s(decision.job):
         return None
-    # It may replace only a move for crashes that has already taken place.
+    # A job has one move at a time. This one may replace only a move for crashes that has already
+    # taken place.
     if move and (move.is_for_speed or not move.successor):
         return None
-    # A failed move for speed counts whatever its node, because many ranks may just have more work.
+    # A recent failed move for speed rules out another, whatever its node, because many ranks may
+    # just have more work.
     if any(result.is_for_speed for result in _recent_failed_moves(decision, history)):
         return None
     if not _moves_without_loss(decision.job):
@@ -260,7 +278,11 @@ def _announce_move(decision: JobDecision, trouble: str) -> None:
 def _await_move(
     decision: JobDecision, history: NodeHistory, move: TrialMove, places: NodesByRank
 ) -> NodeHistory:
-    """Notice that the job has left the node, or that the trouble has ended there."""
+    """Follow a move that the job has asked for, and return the new history.
+
+    If the job has left the node, note the successor, and measure afresh. If the trouble has ended
+    there, drop the move. Otherwise keep waiting.
+    """
     if _find_rank(places, move.node.node_id) is None:
         history = replace(
             history,
@@ -268,7 +290,7 @@ def _await_move(
             speed=replace(history.speed, step_times=(), slow_node_id=None, lost_s=0.0),
         )
         successor = places.get(move.rank)
-        # The job has shrunk, or the node has restarted.
+        # There is no other node to test if the job has shrunk, or the same node has only restarted.
         if successor is None or successor.label == move.node.label:
             return replace(history, move=None)
         return replace(
@@ -295,7 +317,8 @@ def _await_move(
 def _report_wait(decision: JobDecision, move: TrialMove) -> TrialMove:
     """Warn once if the job cannot leave a slow node.
 
-    If that was slow from the start, ``slowdowns`` has no speed to compare with.
+    ``slowdowns`` does not cover this: if the node was slow from the start, there is no earlier
+    speed to compare with.
     """
     if (
         not move.is_for_speed
@@ -332,7 +355,11 @@ def _has_trained_enough(decision: JobDecision, history: NodeHistory, move: Trial
 def _judge_move(
     decision: JobDecision, history: NodeHistory, move: TrialMove, places: NodesByRank
 ) -> NodeHistory:
-    """Decide whether a move has helped, and record the result. Do nothing if it is too early."""
+    """Decide whether a move has helped, and record the result. Do nothing if it is too early.
+
+    A move for crashes has helped unless they return on the new node. A move for speed has helped if
+    the steps are clearly faster, and the new node is not the slow one.
+    """
     old_node = move.node
     new_node = move.successor
     speed = history.speed
@@ -358,6 +385,8 @@ def _judge_move(
     blames_script = has_trouble_followed and new_node.node_id not in history.avoided
     text = _describe_result(decision, move, has_helped, blames_script)
     decision.add_event(EventReason.NODES_CHANGED, text)
+    # A move that has helped blames the old node. A failed one is recorded under the new node, so
+    # that the job does not leave that one for the same trouble.
     judged_node = old_node if has_helped else new_node
     result = MoveResult(judged_node.node_id, decision.now, move.is_for_speed, has_helped)
     return replace(history, move=None, results=(*history.results, result)[-KEPT_RESULTS:])

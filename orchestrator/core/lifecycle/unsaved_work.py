@@ -19,7 +19,7 @@ def unsaved_steps(job: Job, attempt: Attempt) -> int:
 def _calls_restore(job: Job, attempt: Attempt) -> bool:
     """Return whether the script calls ``run.restore``.
 
-    Any other may have saved its state itself.
+    Any other script may have saved its state itself, so KeepStep cannot tell what it loses.
     """
     has_snapshots = (
         job.protection.report is not None

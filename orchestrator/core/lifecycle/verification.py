@@ -2,6 +2,10 @@
 
 Invariant: a recovered incident has a verification at the latest when the attempt that closed it has
 ended.
+
+An incident is one failure and its recovery. After a resume, the ranks repeat a step and compare its
+result with that of the first run. The verdict may arrive after the incident has closed, so such
+incidents wait in ``attempt.intake.awaiting_verdict``. A generation is one start of all ranks.
 """
 
 from __future__ import annotations
@@ -65,7 +69,8 @@ def pause_if_differs(decision: JobDecision, report: GroupReport) -> None:
         if resume.verification is Verification.DIFFERS
     }
     if job.paused_attempt == report.attempt - 1:
-        # The user asked for this resume, and knew that it may differ.
+        # The previous attempt was paused for this reason. The user has resumed the job, and knew
+        # that this attempt's first resume may differ.
         differing_generations.discard(decision.attempt.first_generation)
     if differing_generations:
         decision.update_job(desired=DesiredJobState.SUSPEND, paused_attempt=report.attempt)
@@ -85,10 +90,11 @@ def _add_verdict(incident: Incident, report: GroupReport) -> Incident:
         return incident
     if incident.action == FollowUp.RESTART_RANK:
         return mark_unverified(incident, "Only one rank restarted, so no step was repeated")
-    if report.protection is None:
+    if report.protection is None:  # only coordinators of release 0.2 leave it out
         return mark_unverified(incident, "An earlier release of KeepStep ran this attempt")
     if incident.attempt == report.attempt:  # the coordinator completes its own incidents
         return incident
+    # The incident is of an earlier attempt, so this attempt's first resume gives its verdict.
     has_started_over = report.first_restore and report.first_restore.source is Source.NONE
     if not report.resumes or has_started_over:
         return mark_unverified(

@@ -32,7 +32,9 @@ def find_hold(
 ) -> JobHold | None:
     """Return why a job or an experiment must stay suspended, or None if it may run.
 
-    ``sets``: the experiments that have not ended, by id.
+    The first cause counts: a sweep's member waits at its rung to be compared, its experiment is
+    suspended, or the job, its experiment or its project has reached a cost limit. ``sets``: the
+    experiments that have not ended, by id.
     """
     experiment = sets.get(job.member_of)
     if is_paused_at_rung(job):

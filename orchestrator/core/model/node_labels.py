@@ -63,6 +63,7 @@ class NodeSelector:
 
     def allows(self, name: str, value: str) -> bool:
         """Return whether a node may have this ``value`` of a label. Empty: it lacks the label."""
+        # ``labels`` may have several entries for one name, and the value must be in each of them.
         if any(name == other and value not in values for other, values in self.labels):
             return False
         if name == GPU_TYPE:  # GPUs of unknown type count as one type
@@ -79,7 +80,10 @@ class NodeSelector:
         return all(self.allows(name, get_label(labels, name)) for name in self.label_names)
 
     def agreeing_with(self, held: Sequence[NodeLabels]) -> NodeSelector:
-        """Return the selector for more nodes of a job that holds nodes with these labels."""
+        """Return the selector for more nodes of a job that holds nodes with these labels.
+
+        For each label in ``same``, the new nodes must have a value that the ``held`` ones have.
+        """
         agreed = tuple(
             (name, frozenset(get_label(labels, name) for labels in held))
             for name in self.same

@@ -1,4 +1,8 @@
-"""How fast a job advances, from the timesheets of its attempts. PURE."""
+"""How fast a job advances, from the timesheets of its attempts. PURE.
+
+A timesheet is a coordinator's running count of an attempt's steps, and of its seconds by bucket.
+Its settled seconds are those whose bucket is certain.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +59,7 @@ class SnapshotLag:
 
         Each one counts from its own step, because their reports differ in age.
         """
+        # Only the first rank of each node has ``safe``: the steps that a restart would find there.
         node_reports = [rank.safe for rank in ranks if rank.safe]
         node_count = len({rank.node_index for rank in ranks})
         if not node_reports or len(node_reports) < node_count:
@@ -113,7 +118,8 @@ class JobPace:
         if total.steps < MIN_STEPS or min(total.stepping_s, recent.steps) <= 0:
             return None
         undisturbed_s = steps * (recent.stepping_s / recent.steps + total.pausing_s / total.steps)
-        # Without the lower bound, one early failure would predict thousands.
+        # Interruptions add the share that they have had so far. Without the lower bound on the
+        # observed time, one early failure would predict thousands.
         observed_s = max(total.stepping_s + total.pausing_s, MIN_SAMPLE_SHARE * undisturbed_s)
         return undisturbed_s * (1 + total.interrupted_s / observed_s)
 
@@ -129,11 +135,13 @@ class JobPace:
             pausing_s=sum_seconds(PAUSING),
             interrupted_s=sum_seconds(INTERRUPTED) - sheet.drill_s,  # drills predict no failures
         )
+        # ``self.counted`` has what was taken from this sheet before, so only the difference is new.
         is_same_sheet = (attempt, sheet.opened_at) == (self.attempt, self.opened_at)
         added = counted.plus(self.counted, weight=-1.0) if is_same_sheet else counted
         if added.steps < 0 or added.stepping_s < 0:  # a new coordinator has not caught up yet
             return self
         ranks = ranks if added.steps else self.ranks  # reports are incomplete during a recovery
+        # Old steps lose weight with time. After a resize, they say almost nothing about the speed.
         decay = (
             0.5 ** (added.stepping_s / HALF_LIFE_S) if ranks == self.ranks else WEIGHT_AFTER_RESIZE
         )

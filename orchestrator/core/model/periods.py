@@ -8,6 +8,9 @@ Invariants
   day.
 - A closed period never changes. Later corrections go into the open ones. The one exception is
   ``write_off_steps``, when a job fails.
+
+A bucket is a use of time, such as new steps or recovery. Settled seconds are those whose bucket is
+certain. The bucket of later seconds is only a guess. A period's ``shares`` are its hardware.
 """
 
 from __future__ import annotations
@@ -151,6 +154,7 @@ def stretch_periods(
     result = [period for period in periods if period.start <= end + TINY_S] or [periods[0]]
     dropped = periods[len(result) :]
     steps_left = new_steps + sum(period.steps for period in dropped)
+    # Extend the last period hour by hour. Each part gets its share of the steps that are left.
     last = result.pop()
     while (hour_end := _next_full_hour(last.start)) < end - TINY_S:
         added_steps = steps_left * (hour_end - last.end) / (end - last.end)
@@ -178,7 +182,8 @@ def fill_periods(
     (bucket, seconds) that follow, in order. Each period keeps the seconds that it already has, as
     far as they are settled. New seconds are spread evenly.
     """
-    # A period's capacity is its length up to ``settled_until``.
+    # A period's capacity is its length up to ``settled_until``. First let each period keep the
+    # seconds that it has, as far as ``settled`` and its capacity cover them.
     capacities = [
         overlap_s(period.start, period.end, period.start, settled_until) for period in periods
     ]

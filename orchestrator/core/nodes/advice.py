@@ -1,6 +1,11 @@
 """Explains a node to its operator: how it is, why, since when, what happens next, and what to do.
 
 PURE.
+
+In a node's record, ``seen`` is the node as Ray last listed it. It can have three cordons:
+``manual`` by a person, ``automatic`` by KeepStep, and ``notice`` by a cloud that takes it away. A
+fault is a condition that calls for a cordon. A latched condition stays until a reboot, or until a
+person clears it. KeepStep lifts its own cordon once the node has passed a check under load.
 """
 
 from __future__ import annotations
@@ -81,6 +86,7 @@ def _head_problems(head: NodeRecord) -> Iterator[tuple[str, float]]:
     if head.seen.outdated:
         yield HEAD_OUTDATED, head.seen_since
     problems = _list_problems(head)
+    # A head that also runs jobs shows its problems in the list of nodes instead.
     if head.seen.is_server and problems:
         worst = problems[0]
         clear = f"Then run {format_node_command('clear', head.name)}" if worst.latched else ""
@@ -129,7 +135,8 @@ def explain_node(record: NodeRecord, busy: bool, alarms: ClusterAlarms, now: flo
         )
     worst = problems[0]
     clear = ""
-    if worst.latched or worst in record.found:  # it may outlast the repair
+    # A latched condition may outlast the repair, and so may one that the server has found itself.
+    if worst.latched or worst in record.found:
         clear = f"Then run {format_node_command('clear', record.name)}"
     return NodeAdvice(
         status=NodeStatus.WARNING,
@@ -240,7 +247,12 @@ def _list_cordon_reasons(record: NodeRecord) -> list[str]:
 
 
 def _explain_return(record: NodeRecord, busy: bool, now: float) -> tuple[str, str | None]:
-    """Return two texts: how a cordoned node returns, and what the operator must do for that."""
+    """Return two texts: how a cordoned node returns, and what the operator must do for that.
+
+    The cases are: KeepStep has no cordon of its own on it, its monitor still reports a fault, a
+    check is under way, it has fallen sick too often, or its next check is still to come. ``busy``:
+    jobs hold the node, which postpones a check under load.
+    """
     name = record.name
     faults = record.faults
     # A passed check lifts only KeepStep's cordon, not a person's.

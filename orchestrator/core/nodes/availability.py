@@ -1,6 +1,10 @@
 """Keeps jobs off nodes that are cordoned or in a check, and tells a waiting job about those nodes.
 
 PURE.
+
+``world`` is the cluster as the scheduler will see it, and a record is what KeepStep stores about a
+machine. A node's ``wish`` says whether it is schedulable, cordoned or draining.
+``record.automatic`` is a cordon by KeepStep itself. A node flaps if it keeps leaving the cluster.
 """
 
 from __future__ import annotations
@@ -39,7 +43,12 @@ def apply_cordons(
 ) -> ClusterView:
     """Return ``world`` with the cordons, checks and faults that the nodes' ``records`` have.
 
-    ``monitored``: new nodes will get a check. ``proofs``: of the shared storage, by node id.
+    The result also names the nodes for whose check new jobs wait, those without the shared storage,
+    the ``sick`` ones that KeepStep drains for a fault, and by project the ``barred`` ones on which
+    its jobs could not start.
+
+    ``monitored``: new nodes will get a check. ``proofs``: the tests of the shared storage, by node
+    id.
     """
     if world.nodes is None:
         return world
@@ -112,6 +121,7 @@ def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job]) -> s
         if record.is_worker and record.manual is None and record.notice is None
     ]
     usable = [record for record in usable if not record.lacks_storage]
+    # The candidates are the machines that KeepStep itself has cordoned, or that keep being lost.
     doubtful = {
         record.name: record.workers
         for record in usable
@@ -138,7 +148,7 @@ def find_needed_nodes(records: Collection[NodeRecord], jobs: Iterable[Job]) -> s
             for node in record.workers
             if _is_suitable(node, need)
         )
-        # Counting all would take most of a pass.
+        # Count only up to one more than the job's size. Counting all would take most of a pass.
         healthy_count = len(list(islice(healthy, full_size + 1)))
         has_fallback = healthy_count > full_size
         if not has_fallback and min_nodes <= healthy_count + len(fitting):
@@ -191,6 +201,8 @@ def name_closed_nodes(
     for request in requests:
         answer = answers.get(request.id)
         if isinstance(answer, WaitExplanation):
+            # Requests with equal needs share one ``shape`` object and one answer, so ids can be
+            # keys.
             key = (id(answer), id(request.shape))
             if key not in shared_answers:
                 preface = describe_closed(request.need) + describe_barred(request.project)

@@ -3,6 +3,12 @@
 Invariants: a check under load starts only on a cordoned or suspect node without jobs; KeepStep
 lifts its own cordon only after such a check has passed, unless it was a precaution; a check without
 a result proves nothing; a failed check never moves a running job.
+
+A check is either quick or under load. A ``change`` collects the updates to one node's record, and
+``change.set`` replaces ``change.record`` with an updated copy. In a record, ``automatic`` is
+KeepStep's own cordon, ``manual`` is a person's, and ``seen`` is the node as Ray last listed it,
+with a new id after each restart. A strike is a failure of a job that counts against the node. A
+fault is a condition that calls for a cordon. A return is when KeepStep lifts its own cordon.
 """
 
 from __future__ import annotations
@@ -54,13 +60,17 @@ def request_due_check(
 ) -> None:
     """Ask for a check if one is due: before the node returns, after a failure, or before a job.
 
+    The first case that applies wins: a node that KeepStep has cordoned is due to return, a job
+    could not start on it, a job has failed on it, it is suspect, or its routine check is due.
+
     ``report``: from the node's monitor, if it has answered. ``busy``: jobs hold the node.
-    ``is_needed``: see ``availability.find_needed_nodes``.
+    ``is_needed``: a job cannot do without it, so it may return sooner.
     """
     record = change.record
     now = change.now
     if not record.reachable:
-        # A late clear would hide what the monitor finds when it rejoins.
+        # Drop the requests to a lost node. A person's request to clear its conditions would
+        # otherwise hide what the monitor finds when it rejoins.
         change.set(pending_check=None, pending_clear=None)
     if (
         busy
@@ -71,12 +81,14 @@ def request_due_check(
         # A job has taken the node as a replacement, which waits for no check. Drop the check, or
         # new jobs would wait until that job ends.
         change.set(pending_check=None)
+    # ``needs_repair``: its monitor still reports a fault, which no check can overrule.
     if not record.is_worker or record.pending_check or record.pending_clear or record.needs_repair:
         return
     has_gpus = record.seen.gpus > 0
     last_check = record.last_check
     if record.automatic is not None:
-        # KeepStep has cordoned it, and it must pass a check under load to return.
+        # KeepStep has cordoned it, and it must pass a check under load to return. A monitor that is
+        # not ``settled`` is too new to have found the faults that take a few polls.
         is_monitor_ready = report is not None and report.settled
         if now >= return_check_at(record, is_needed) and not busy and is_monitor_ready:
             change.set(
@@ -118,9 +130,10 @@ def _is_routine_check_due(record: NodeRecord, busy: bool, now: float) -> bool:
 
 
 def _is_suspect_check_due(record: NodeRecord, now: float) -> bool:
-    """Return whether to check a suspect node that still takes jobs under load.
+    """Return whether a check under load is due on a suspect node that still takes jobs.
 
-    The pause keeps forged strikes from blocking it.
+    New jobs wait for such a check. So it comes only after ``PROBATION_S``, and at most once in
+    ``FRESH_S``, or a job could block the node by forging strikes.
     """
     if record.suspicion is None:
         return False
@@ -134,7 +147,9 @@ def _is_suspect_check_due(record: NodeRecord, now: float) -> bool:
 def return_check_at(record: NodeRecord, is_needed: bool = False) -> float:
     """Return from when a node that KeepStep cordoned may be checked under load.
 
-    ``is_needed``: see ``availability.find_needed_nodes``.
+    The wait doubles with each recent return, and is longest for a node that was only under
+    suspicion, because a check may miss its fault. ``is_needed``: a job cannot do without the node,
+    which limits the wait.
     """
     assert record.automatic is not None
     recent_returns = count_returns(record, record.automatic.at)
@@ -188,12 +203,17 @@ def awaits_first_check(record: NodeRecord, now: float) -> bool:
 
 
 def finish_check(change: NodeChange, results: tuple[CheckResult, ...], busy: bool) -> None:
-    """Apply the results of the pending check. ``busy``: jobs hold the node."""
+    """Apply the results of the pending check: record failures, log it, and take the node back.
+
+    The node returns only if it has passed a check under load, and no fault is left. ``busy``: jobs
+    hold the node.
+    """
     before = change.record
     request = change.record.pending_check
     assert request is not None
     is_under_load = request.level is CheckLevel.LOAD
     check = FinishedCheck(request.level, change.now, before.seen.id, results)
+    # If jobs could not start on the node, any failed check is more likely the node's own fault.
     launches_fail = any(strike.cause in LAUNCH_CAUSES for strike in before.strikes)
     # On a node that KeepStep has cordoned, only a pass under load ends an earlier failure.
     may_clear_failures = is_under_load or before.automatic is None
@@ -202,6 +222,7 @@ def finish_check(change: NodeChange, results: tuple[CheckResult, ...], busy: boo
             is_proven = _proves_fault(result, before, launches_fail, busy)
             _record_failure(change, result, proven=is_proven)
         elif result.status is CheckStatus.PASSED and may_clear_failures:
+            # None ends the condition.
             change.set_condition(ServerCondition.CHECK_FAILED, None, result.name)
     # A check that once failed must pass. It is not enough that it was skipped.
     still_failed = any(fault.type == ServerCondition.CHECK_FAILED for fault in change.record.faults)
@@ -234,8 +255,11 @@ def _proves_fault(failed: CheckResult, record: NodeRecord, launches_fail: bool, 
 
     ``launches_fail``: the node has strikes for jobs that could not start. ``busy``: jobs hold it.
     """
-    if failed.name in SHARED_SERVICE_CHECKS:  # the node may lack the mount
+    # An outage of the storage fails this check on all nodes. But if jobs cannot start on this
+    # suspect node, it may lack the mount.
+    if failed.name in SHARED_SERVICE_CHECKS:
         return launches_fail and record.suspicion is not None
+    # A job can make some checks fail, so on a busy node those count only if launches fail too.
     return launches_fail or not busy or failed.name not in JOB_SENSITIVE_CHECKS
 
 

@@ -2,6 +2,10 @@
 
 Release 0.2 named a node by its address. The built-in cluster calls its node local-1 unless other
 machines can join.
+
+A record is what KeepStep stores about a machine, by its name. The built-in cluster is open if other
+machines can join it, and closed if it listens only on loopback. A node with ``is_server`` runs no
+jobs.
 """
 
 from __future__ import annotations
@@ -32,7 +36,8 @@ def find_former_records(
         if node.is_server or node.name in records:
             continue
         possible_names = [node.address]  # as in release 0.2
-        # The node on the head's machine changes its name when the cluster opens or closes.
+        # The node on the head's machine is local-1 in a closed cluster, and has another name in an
+        # open one. So look for the name that it had in the other mode.
         if node.name == BUILT_IN:
             possible_names += _find_beside_head(records)
         elif node.address in head_addresses:
@@ -79,7 +84,10 @@ def update_names(names: tuple[str, ...], nodes: Sequence[Node]) -> tuple[str, ..
 
 
 def inherit_record(name: str, former: Sequence[NodeRecord]) -> NodeRecord:
-    """Return the unsaved record that continues the ``former`` ones under a new name."""
+    """Return the unsaved record that continues the ``former`` ones under a new name.
+
+    It is a copy of the first, but keeps a person's cordon and KeepStep's from any of them.
+    """
     return replace(
         former[0],
         name=name,

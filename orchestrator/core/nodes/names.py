@@ -34,6 +34,7 @@ def name_of_raylet(raw: Mapping[str, Any]) -> str:
     """Return the name for an entry of ``ray.nodes()``."""
     given = str(raw["NodeName"])
     address = str(raw["NodeManagerAddress"])
+    # Ray gives its head this resource. A head without cores runs no jobs.
     if "node:__internal_head__" in raw["Resources"] and not raw["Resources"].get("CPU"):
         return HEAD
     if given in ("", address):  # the default of `ray start` and of release 0.2

@@ -1,6 +1,12 @@
 """Updates a node's record from what Ray and the node's monitor report.
 
 PURE. Only changes are stored, never samples.
+
+A record belongs to a machine, and is known by its name. A worker is one Ray node on that machine,
+and gets a new id at each start. ``record.seen`` is the newest worker as Ray last listed it, and
+``record.ids`` has the recent ids. ``record.found`` has the conditions that the server has found,
+and ``record.reported`` those of the monitor. ``record.notice`` is a cloud's warning that the
+machine goes away. A ``change`` collects the updates to one record, and its events.
 """
 
 from __future__ import annotations
@@ -39,6 +45,7 @@ def observe_nodes(
 
     Each change has taken in what Ray lists under that name.
     """
+    # A machine that has a new name continues its old record, which is then no longer listed.
     former = find_former_records(records, nodes)
     replaced = {record.name for found in former.values() for record in found}
     current_records = {name: record for name, record in records.items() if name not in replaced}
@@ -76,12 +83,16 @@ def _needs_record(node: Node, record: NodeRecord | None) -> bool:
 def _apply_ray_listing(change: NodeChange, listed: Sequence[Node], same_cluster: bool) -> None:
     """Update a machine's record from the workers that Ray has ``listed`` under its name.
 
-    ``same_cluster``: False if Ray itself has restarted, so that no loss is the machine's fault.
+    If one of its known workers still lives, only single workers have joined or left. Otherwise the
+    whole machine has joined, restarted or left. ``same_cluster``: False if Ray itself has
+    restarted, so that no loss is the machine's fault.
     """
     old = change.record
     # Nothing has changed for most nodes in most passes.
     if len(listed) == 1 and listed[0] == old.seen and old.seen.id in old.ids:
         return
+    # ``stopped_ids`` names earlier workers that were shut down. Only ``_mark_shutdowns`` reads it,
+    # from ``listed``, so it is not stored.
     living = {
         node.id: replace(node, stopped_ids=()) if node.stopped_ids else node
         for node in listed
@@ -105,10 +116,12 @@ def _apply_ray_listing(change: NodeChange, listed: Sequence[Node], same_cluster:
         return
     conditions = tuple(one for one in old.found if one.type not in ABSENCE_CONDITIONS)
     change.set(seen_since=change.now, found=conditions)
+    # A head that runs no jobs gets neither events nor losses.
     if change.record.seen.is_server:
         return
     was_shut_down = bool(old_workers) and all(worker.shuts_down for worker in old_workers)
     if old_workers and same_cluster and not was_shut_down:
+        # Losses are counted to find machines that keep leaving the cluster.
         change.set(losses=(*old.losses, change.now))
         change.log(NodeReason.LOST, "it restarted" if living else "it left the cluster")
     if living:
@@ -116,7 +129,7 @@ def _apply_ray_listing(change: NodeChange, listed: Sequence[Node], same_cluster:
     elif was_shut_down:
         _set_shut_down(change)
     else:
-        # Prefer the entry of the worker that was last seen.
+        # Ray's entry of a dead worker says why it died. Prefer that of the worker last seen.
         entry = max(listed, key=lambda node: node.id == old.seen.id, default=None)
         evidence = "; ".join(entry.conditions) if entry else "Ray no longer lists it"
         _set_unreachable(change, evidence)
@@ -140,7 +153,8 @@ def _set_unreachable(change: NodeChange, evidence: str) -> None:
 def _mark_shutdowns(change: NodeChange, listed: Sequence[Node]) -> Sequence[Node]:
     """Return the record's workers, with a mark on those that have got SIGTERM since.
 
-    They may be gone, and even replaced, by now.
+    Such a worker is not counted as lost. It may be gone, and even replaced, by now. Then its
+    successor names it in ``stopped_ids``.
     """
     stopping = {node.id for node in listed if node.shuts_down}.union(
         *(node.stopped_ids for node in listed)
@@ -178,7 +192,12 @@ def _set_workers(change: NodeChange, workers: Sequence[Node]) -> None:
 def _follow_workers(
     change: NodeChange, old_workers: Sequence[Node], living: Mapping[str, Node]
 ) -> None:
-    """Note which workers have joined or left a machine that has stayed in the cluster."""
+    """Note which workers have joined or left a machine that has stayed in the cluster.
+
+    Ray notices a death late, so a restarted worker may join while its predecessor is still listed.
+    A new worker has ``overlaps_since`` set to the time at which it joined, for up to ``OVERLAP_S``.
+    If an older worker dies in that time, the new one counts as its successor.
+    """
     old_ids = {worker.id for worker in old_workers}
     workers = {
         old.id: _keep_overlap(old, living[old.id], change.now)
@@ -192,7 +211,7 @@ def _follow_workers(
     for lost_worker in old_workers:
         if lost_worker.id in living or lost_worker.shuts_down:
             continue
-        # Ray notices a death late, so a worker that has just joined may be its replacement.
+        # These have joined recently, and later than the lost worker.
         newer = [
             node
             for node in workers.values()
@@ -209,7 +228,8 @@ def _follow_workers(
                 f"its worker at {lost_worker.address} left the cluster, "
                 f"and a newer one runs at {successor.address}",
             )
-    if successors == workers.keys():  # the machine was back before Ray noticed its loss
+    # If all its workers are successors, the whole machine has restarted before Ray noticed.
+    if successors == workers.keys():
         change.set(notice=None, losses=(*change.record.losses, change.now))
     _set_workers(change, list(workers.values()))
 
@@ -256,11 +276,11 @@ def apply_health_report(change: NodeChange, report: HealthReport) -> None:
             change.log(NodeReason.CONDITION_BEGAN, f"{condition.type}: {condition.message}")
     for key in sorted(old.keys() - new.keys()):
         change.log(NodeReason.CONDITION_ENDED, " of ".join(filter(None, key)))
-    # A person's overruling of a condition ends with that condition.
+    # ``ignored`` has the conditions that a person has overruled. That ends with the condition.
     active_keys = new.keys() | {(c.type, c.subject) for c in change.record.found}
     ignored = tuple(key for key in change.record.ignored if key in active_keys)
     change.set(reported=report.conditions, monitor_memory=report.memory, ignored=ignored)
-    if report.settled:
+    if report.settled:  # the monitor has run for a few polls
         change.set(unavailable_checks=report.unavailable_checks)
     _apply_cloud_notice(change, report)
 
@@ -269,6 +289,9 @@ def _apply_cloud_notice(change: NodeChange, report: HealthReport) -> None:
     """Drain a machine that the cloud takes away.
 
     It has no fault, so the circuit breaker neither counts nor stops this.
+
+    The drain ends if the monitor no longer reports the notice, but only ``WITHDRAWN_S`` after its
+    deadline. Until then, a new monitor may just not have seen it yet.
     """
     saved_notice = change.record.notice
     if report.notice is not None and saved_notice is None and change.record.reachable:

@@ -1,6 +1,11 @@
 """What people can ask of a node.
 
 PURE. Each verb only changes the record; the reconciler does the work.
+
+A ``change`` collects the updates to one node's record. A node can have three cordons: ``manual`` by
+a person, ``automatic`` by KeepStep, and ``notice`` by a cloud that takes it away. A fault is a
+condition that calls for a cordon. The monitor's conditions are in ``reported``, and the server's
+own in ``found``.
 """
 
 from __future__ import annotations
@@ -37,10 +42,11 @@ def cordon_node(change: NodeChange, reason: str, wish: Wish, deadline: float | N
 
 
 def uncordon_node(change: NodeChange, reason: str, force: bool) -> None:
-    """Lift all cordons.
+    """Lift a person's cordon and KeepStep's. The cloud's cannot be lifted.
 
-    KeepStep's stays while a fault is proven, unless ``force``. Raises RefusedError if that leaves
-    nothing to lift.
+    KeepStep's cordon stays while a fault is proven, that is, more than a suspicion. With ``force``
+    it goes too, and those faults are ignored until they end. Raises RefusedError if there are
+    cordons, but none can be lifted.
     """
     record = change.record
     proven_faults = [
@@ -124,6 +130,8 @@ def request_clear(change: NodeChange, reason: str, condition: str | None) -> Non
     # The monitor must end the conditions that it has reported. The server ends its own below.
     if record.reachable and any(condition in (None, c.type) for c in record.reported):
         pending = record.pending_clear
+        # A record has room for one pending request. Only the same one, or one for all types, may
+        # replace it.
         if pending is not None and condition not in (None, pending.condition):
             raise RefusedError(
                 "clear_pending",
@@ -135,6 +143,7 @@ def request_clear(change: NodeChange, reason: str, condition: str | None) -> Non
         _clear_suspicion(change)
     change.set(
         found=tuple(c for c in change.record.found if condition not in (None, c.type)),
+        # Also forget the failed checks and the returns, which would delay its next check.
         checks_since_pass=0,
         returns=(),
     )

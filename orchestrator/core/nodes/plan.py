@@ -6,6 +6,11 @@ Invariants
 - A circuit breaker stops automatic cordons once they have hit half of the nodes within
   ``BREAKER_WINDOW_S``. So many faults at once usually have one cause, or come from a wrong rule. It
   resets itself once all nodes have been well for ``BREAKER_CALM_S``.
+
+A ``change`` collects the updates to one node's record. ``record.automatic`` is KeepStep's own
+cordon. A fault is a condition that calls for a cordon or a drain. A strike is a failure of a job
+that counts against a node. A precaution is a cordon only for flapping, that is, for leaving the
+cluster again and again. A node is needed if some job cannot do without it.
 """
 
 from __future__ import annotations
@@ -86,6 +91,7 @@ def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
     The work to do afterwards is in the records: their pending checks and clears.
     """
     changes = observe_nodes(world.records, world.nodes, now)
+    # Jobs and incidents know a node by its Ray id, which changes at each start. Records go by name.
     name_by_id = {
         node_id: name for name, change in changes.items() for node_id in change.record.ids
     }
@@ -94,6 +100,7 @@ def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
     for incident_id, incident in world.incidents:
         blamed_name = name_by_id.get(incident.blamed_node or "")
         incidents_by_name.setdefault(blamed_name, []).append((incident_id, incident))
+    # If a job has run well since it left a node on trial, that node gets a strike.
     for job, result in _list_helpful_moves(world.jobs):
         blamed_name = name_by_id.get(result.node_id)
         if blamed_name:
@@ -110,6 +117,7 @@ def plan_nodes(world: NodePlanInput, now: float) -> NodePlan:
         new_strikes[name] = suspects.add_strikes(
             change, incidents_by_name.get(name, ()), world.bundles, world.submitters
         )
+    # Decide only now, because a cordon depends on the state of the other nodes too.
     needed = find_needed_nodes([change.record for change in changes.values()], world.jobs)
     is_breaker_tripped = _cordon_all(changes.values(), world.alarms, needed, now)
     for name, change in changes.items():
@@ -154,9 +162,11 @@ def _cordon_all(
 ) -> bool:
     """Cordon or drain the nodes with faults, as far as the circuit breaker allows.
 
-    Return whether the breaker is tripped. ``needed``: see ``find_needed_nodes``.
+    Return whether the breaker is tripped. ``needed``: the names of the nodes that some job cannot
+    do without.
     """
     workers = [change for change in changes if change.record.seen.cpus > 0]
+    # Strikes do not count if the same program has failed in the same way on another node.
     excused = suspects.find_excused_strikes(change.record for change in workers)
     open_count = sum(1 for change in workers if change.record.takes_jobs)
     cluster_size = sum(1 for change in workers if change.record.reachable)
@@ -166,6 +176,7 @@ def _cordon_all(
         other_open_count = open_count - 1 if change.record.takes_jobs else open_count
         is_needed = change.record.name in needed
         cordon = change.record.automatic
+        # This may add the faults Suspect and Flapping, but only if enough other nodes take jobs.
         suspects.judge_node(change, excused, other_open_count, is_needed)
         if is_needed and cordon is not None and cordon.is_precaution and not change.record.faults:
             _lift_precaution(change)
@@ -174,6 +185,7 @@ def _cordon_all(
             is_draining = change.record.automatic.wish is Wish.DRAINING
             _update_automatic_cordon(change, may_drain=not is_tripped or is_draining)
         elif change.record.reachable and change.record.faults and not is_tripped:
+            # This is a new cordon. It may trip the breaker for the nodes that follow in this loop.
             _update_automatic_cordon(change, may_drain=True)
             open_count = other_open_count
             recent_cordons += 1
@@ -218,6 +230,7 @@ def _update_automatic_cordon(change: NodeChange, may_drain: bool) -> None:
     old = change.record.automatic
     faults = change.record.faults
     wish = WISH_OF[faults[0].action] if faults and may_drain else Wish.CORDONED
+    # A cordon stays a precaution only as long as the node has had no fault but flapping.
     only_flaps = all(fault.type == ServerCondition.FLAPPING for fault in faults)
     is_precaution = only_flaps and (old is None or old.is_precaution)
     # Only a new cordon, or one that becomes a drain, gets a new reason and an event.
@@ -257,8 +270,8 @@ def _update_alarms(
         changed |= {"breaker_since": None, "breaker_reset_at": now}
         text = "all nodes are well again, so KeepStep resumes automatic cordons"
         events.append(NodeEventRecord(None, now, NodeReason.BREAKER_RESET, text))
-    # The second alarm needs KeepStep to keep a node out. A cluster that people have closed gets
-    # none.
+    # The alarm that no node is left needs at least one that KeepStep itself keeps out. A cluster
+    # that people have closed gets none.
     kept_out = (
         record.automatic or (record.is_worker and record.lacks_storage) for record in records
     )

@@ -2,6 +2,10 @@
 
 Invariants: this is not a cordon, so it moves no job, does not count for the breaker, and ends with
 the first proof that passes; a proof without a result changes nothing.
+
+A proof is a test of whether one worker, that is, one Ray node of a machine, sees the server's
+storage. ``record.storage_tried`` has the workers whose first proof has ended. A strike is a failure
+of a job that counts against the node.
 """
 
 from __future__ import annotations
@@ -61,6 +65,7 @@ def apply_proofs(change: NodeChange, proofs: Mapping[str, StorageProof]) -> None
     worker_proofs = {
         worker.id: proofs[worker.id] for worker in change.record.workers if worker.id in proofs
     }
+    # With no proof and no condition of the server, there is nothing to begin or to end.
     if not (worker_proofs or change.record.found):
         return
     change.set(
@@ -97,6 +102,7 @@ def _mark_storage_missing(change: NodeChange, proof: StorageProof) -> None:
     record = change.record
     if not record.lacks_storage:
         change.log(NodeReason.CONDITION_BEGAN, f"{kind}: {proof.message}")
+        # The mount may have been missing for up to ``NOTICED_WITHIN_S`` before this proof.
         kept = (
             strike
             for strike in record.strikes

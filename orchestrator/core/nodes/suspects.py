@@ -7,6 +7,9 @@ Invariants
 
 A strike is a failure of a job that counts against a node. A witness is an independent party whose
 jobs have given strikes.
+
+A node flaps if it keeps leaving the cluster, and ``record.losses`` has the times at which Ray lost
+it. A drill is a fault that was injected on purpose.
 """
 
 from __future__ import annotations
@@ -92,8 +95,10 @@ def add_strikes(
         if incident_id <= change.record.incidents_seen or not gives_strike(incident):
             continue
         change.set(incidents_seen=incident_id)
+        # A node without the shared storage is kept out already, and that explains these failures.
         is_explained = change.record.lacks_storage and incident.cause in STORAGE_CAUSES
         if not is_explained:
+            # The hash of the job's code lets us notice a program that fails on other nodes too.
             program = bundles.get(incident.job_id) or incident.job_id
             submitter = submitters.get(incident.job_id)
             new_strikes.append(
@@ -232,6 +237,7 @@ def judge_node(
         others = KEEP_NODES  # it is cordoned already, so that stays however few nodes are left
     strikes = _once_per_outage(strike for strike in record.strikes if strike not in excused)
     change.set_condition(ServerCondition.SUSPECT, _detect_suspect(strikes, others, change.now))
+    # With 0 other nodes, the condition only warns.
     flapping = _detect_flapping(record, 0 if is_needed else others, change.now)
     change.set_condition(ServerCondition.FLAPPING, flapping)
 
@@ -239,8 +245,10 @@ def judge_node(
 def _detect_suspect(strikes: Sequence[NodeStrike], others: int, now: float) -> Condition | None:
     """Return the condition Suspect if a node's strikes call for it, else None.
 
-    ``others``: how many other nodes take jobs. The condition cordons the node only if several
-    witnesses confirm it, and enough nodes remain.
+    A node is suspect if jobs keep failing to start on it, if several jobs have failed on it, or
+    after one decisive strike. ``SUSPECT_SCORE`` stands for two jobs within a day. ``others``: how
+    many other nodes take jobs. The condition cordons the node only if several witnesses confirm it,
+    and enough nodes remain.
     """
     failed_launches = [strike for strike in strikes if strike.cause in LAUNCH_CAUSES]
     failed_attempts = {
@@ -308,8 +316,8 @@ def _detect_flapping(record: NodeRecord, others: int, now: float) -> Condition |
 
     ``others``: how many other nodes take jobs.
     """
-    # Ray misses short outages, and every job on the node reports the same one. So the witness that
-    # saw the most counts.
+    # Ray misses short outages, so count the losses that jobs have reported too. Every job on the
+    # node reports the same one, so take the highest count instead of the sum.
     reported = [
         strike
         for strike in record.strikes
@@ -321,6 +329,7 @@ def _detect_flapping(record: NodeRecord, others: int, now: float) -> Condition |
         return None
     message = f"It was lost {losses} times within {FLAP_WINDOW_S / 60:g} minutes."
     remedy = "Check its network link, its power and the log of its `keepstep join`, service or pod."
+    # A single job could forge its reports, so Ray or a second witness must confirm them.
     is_confirmed = len(record.losses) >= FLAPS or count_witnesses(reported) > 1
     return ServerCondition.FLAPPING.condition(
         _choose_action(is_confirmed, others, KEEP_NODES), "RepeatedLosses", message, remedy, now

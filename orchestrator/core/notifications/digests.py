@@ -3,6 +3,8 @@
 PURE. Invariant: a notification is left out only if the target has heard of its episode. All other
 notifications are at most merged or delayed. Notifications of one episode repeat each other. A topic
 groups the events that one cause may raise for many jobs or nodes.
+
+A target is a webhook, mailbox or chat. A batch is the notifications that become one message.
 """
 
 from __future__ import annotations
@@ -45,7 +47,9 @@ def plan_digests(
 ) -> tuple[list[NotificationDigest], list[Notification]]:
     """Return what to send now, and the repeats to delete.
 
-    ``heard``: when the target last got each topic and episode.
+    Notifications of one topic form one batch, which waits in case more follow. Any other is sent at
+    once by itself, except that equal cordon events in a row are merged. ``heard``: when the target
+    last got each topic and episode.
     """
     known_episodes = set(keep_recent_episodes(heard, now))
     # The key of a batch is its topic. Without one, it is the index at which the batch begins.

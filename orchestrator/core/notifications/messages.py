@@ -1,6 +1,9 @@
 """Decides what notifications report, and which of KeepStep's own changes go into the audit log.
 
 PURE. A notification is saved together with the change that it reports, and sent afterwards.
+
+A ``step`` is the decision about one job, with its new events. A target is a webhook, mailbox or
+chat. Notifications with the same ``episode`` repeat each other, so a target gets only the first.
 """
 
 from __future__ import annotations
@@ -195,8 +198,9 @@ def _list_end(step: JobUpdate) -> Iterator[_JobNews]:
 def _episode_key(step: JobUpdate, event: NoticeEvent) -> str | None:
     """Return a key that is equal for notifications that repeat each other; None: it is always news.
 
-    A pause while checkpoints are overdue is the same outage. A job that now waits for its user gets
-    a new key.
+    A pause while checkpoints are overdue belongs to the same outage, and gets the same key. The key
+    of any other warning has ``paused_attempt``. So the warning is news again when KeepStep has
+    suspended the job for a differing resume, and the job waits for its user.
     """
     job = step.job
     lacks_checkpoints = job.backlog.lacks_checkpoints
@@ -223,6 +227,7 @@ def audit_preemptions(step: JobUpdate) -> list[AuditRecord]:
         # An event with a ``source_seq`` was reported by the group. Only the server's own ones
         # count.
         if event.reason in (EventReason.PREEMPTING, Reason.PREEMPTED) and event.source_seq is None:
+            # A message from another source than the server quotes the job, so replace it.
             detail = (
                 event.message
                 if event.source == CONTROL

@@ -10,6 +10,12 @@ Invariants
 - A holder is saved with the job before its coordinator hears of it.
 - Withdrawing a copy never discards the last good state: the coordinator restores or saves that
   first.
+
+A copy's ``site`` is what is saved with the job: the holder, the memory that the copy needs, or the
+obstacle that leaves it without a holder. The last good state is on a holder if the job can get it
+nowhere else, for example after the loss of its node. ``report`` is what the job's coordinator says
+about its nodes. A ``step`` is the decision about one job. A spare is a node that a job holds in
+reserve.
 """
 
 from __future__ import annotations
@@ -170,12 +176,15 @@ def _find_copy(job: Job, attempt: Attempt, world: ClusterView) -> _CopyAssignmen
     last_state_on = _find_last_state(attempt, copy.site, world)
     if last_state_on != copy.site.last_state_on:
         copy.site = replace(copy.site, last_state_on=last_state_on)
+    # Size and acknowledgment change only while the job trains, and only then does it get a new
+    # site.
     if report is None or not copy.is_training:
         return copy if site else None
     if copy.site.withdrawn and job.has_copy:  # the new holder has a step, so forget the old ones
         copy.site = replace(copy.site, withdrawn=())
-    # Rounded, so that it seldom changes.
+    # The size is rounded up to 0.1 GiB, so that it seldom changes.
     memory_gb = math.ceil(10 * (report.copy_bytes / 2**30 + AGENT_GB)) / 10
+    # The coordinator acknowledges a holder by repeating it in its report.
     is_acknowledged = copy.site.holder is not None and report.copy_holder == copy.site.holder
     if not report.copy_bytes:
         copy.site = CopySite(attempt.number, memory_gb=0.0)
@@ -187,7 +196,8 @@ def _find_copy(job: Job, attempt: Attempt, world: ClusterView) -> _CopyAssignmen
 def _find_last_state(attempt: Attempt, site: CopySite, world: ClusterView) -> str | None:
     """Return the id of the holder that has the last good state, also while the attempt ends.
 
-    A job can only name its own holders.
+    The id comes from the job's report, so it counts only if it names a current or earlier holder of
+    this job.
     """
     view = world.groups.get((attempt.job_id, attempt.number))
     if (
@@ -239,6 +249,8 @@ def _find_holder_fault(
         return "is being drained" if node.wish is Wish.DRAINING else "is cordoned"
     if node.id in report.failed_holders:
         return "was short of memory, or did not respond"
+    # The remaining reasons apply only while the job trains. Otherwise it may need the copy to
+    # recover.
     if not copy.is_training:
         return None
     if any(place.name == node.name for place in copy.active_nodes):
@@ -261,6 +273,7 @@ def _withdraw_excess_copies(
     def rank_for_keeping(copy: _CopyAssignment) -> tuple[bool, bool, float, str]:
         return copy.report is not None, not copy.is_last_state, copy.site.memory_gb, copy.job.id
 
+    # Hand out the memory in the order of keeping: silent jobs, last good states, then small copies.
     for copy in sorted(copies, key=rank_for_keeping):
         assert copy.site.holder is not None
         needed_gb = copy.site.memory_gb
@@ -356,6 +369,8 @@ class _HolderCandidates:
         pool = self._pool
         (training_node,) = copy.active_nodes
         need = node_requirements(copy.job.spec.resources)
+        # Leave out the nodes that the coordinator cannot use, or where the project's jobs cannot
+        # start.
         barred = copy.report.shunned.union(self._world.barred.get(copy.job.project, ()))
         # Labels may say where a job's data can go, but a copy needs no GPU of any type.
         labels_only = NodeRequirements(
@@ -377,8 +392,10 @@ class _HolderCandidates:
             return CopyObstacle.NO_MEMORY
         failed = fitting & pool.mask(copy.report.failed_holders)
         columns = np.flatnonzero(fitting & ~failed)
+        # After several failed holders, the cause is probably the job's own, so try no more.
         if not len(columns) or failed.sum() >= MOST_FAILED:
             return CopyObstacle.FAILED
+        # Prefer a holder in another rack, and one that could replace the job's node if that fails.
         can_take_over = job_nodes | pool.nodes_with_capacity(need)
         load = (
             self._copy_counts
@@ -408,6 +425,7 @@ def _describe_change(copy: _CopyAssignment) -> str | None:
     """
     holder = copy.site.holder
     before = copy.job.copy_site
+    # ``why_left`` is set only if the copy was withdrawn from its holder in this pass.
     if not copy.why_left:
         if holder and before and not before.holder:  # it has had to do without one
             return f"node {holder.label} gets a copy of the job's newest snapshot"

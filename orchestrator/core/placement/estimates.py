@@ -87,6 +87,7 @@ def estimate_starts(
     for uses_gpus in (True, False):  # the two kinds rarely wait for each other
         of_this_kind = (job for job in queue if bool(job.spec.resources.gpus_per_node) is uses_gpus)
         queue_front = list(islice(of_this_kind, QUEUE_DEPTH))
+        # Simulate each set of jobs that compete for the same nodes by itself, in the queue's order.
         for nodes, rivals in _group_competing_jobs(queue_front, pool):
             rival_ids = {job.id for job in rivals}
             rivals_in_order = [job for job in queue_front if job.id in rival_ids]

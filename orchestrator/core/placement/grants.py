@@ -9,6 +9,12 @@ Invariants
   coordinator has released it.
 - A victim hears of a claim only after that claim was saved. When the claim ends, the request to
   vacate is withdrawn.
+
+A ``step`` is the decision about one job. A claim is capacity that belongs to a waiting job, the
+claimant, and its victims are the jobs that must leave it. A claim binds once no victim is in its
+minimum run. ``Vacate`` asks a group to give up healthy nodes, and with ``whole`` to save and end. A
+hold, such as a cost limit, suspends a job although its user wants it to run. Grants and reports
+name nodes by their index in the attempt.
 """
 
 from __future__ import annotations
@@ -61,6 +67,7 @@ def grant_nodes(
     if decided.schedule:
         scheduled_job_ids.update(decided.schedule.placed)
     for job_id, step in steps.items():
+        # Only a job whose coordinator has a current report can take a grant.
         report = node_report(step.job, step.attempt, world)
         if report is None:
             continue
@@ -76,12 +83,15 @@ def grant_nodes(
             continue
         grant = replace(
             _build_base_grant(attempt, report, nodes, world.sick),
+            # The job may want to try another node in place of one that is slow or keeps failing.
             unwanted=find_unwanted_node(job, attempt, now),
             copy_holder=job.copy_site.holder if job.copy_site else None,
         )
         if job_id in evictions:
             eviction, claimant = evictions[job_id]
             grant = _apply_eviction(grant, attempt, eviction, claimant, now)
+        # Older coordinators ignore ``Vacate``. A grant has room for one, so a hold replaces that of
+        # an eviction, and a node's deadline replaces both.
         if can_vacate(job, world):
             if hold:
                 grant = replace(grant, vacate=_vacate_for_hold(job, hold, now))
@@ -212,6 +222,7 @@ def _apply_eviction(
         return grant
     if eviction.remedy is EvictionKind.SPARE:
         return replace(grant, recalled=grant.recalled | indexes)
+    # A victim that has neither moved nor shrunk after ``MOVE_S`` must save and end instead.
     takes_too_long = claimant.turn.claim is not None and now - claimant.turn.claim.due_at > MOVE_S
     vacate = Vacate(
         f"{claimant.id} of project {claimant.project} needs the room",
@@ -250,6 +261,7 @@ def _vacate_before_deadline(
         whole=True,
         urgent=True,
     )
+    # The job must leave early enough to finish its steps and to save.
     step_s = max((rank.step_seconds or 0.0 for rank in attempt.ranks), default=0.0)
     lead_time_s = DEADLINE_MARGIN_S + 2 * job.turn.save_s + 3 * step_s
     resources = job.spec.resources
@@ -258,6 +270,7 @@ def _vacate_before_deadline(
     can_shrink = job.turn.elastic and resources.nodes - ungranted_nodes >= min_nodes
     if ungranted_nodes > 0 and not can_shrink and job.turn.claim is None:
         lead_time_s += HOPELESS_S  # no replacement is in sight, so leave earlier
+    # Keep a request that was sent, because a grant without it would withdraw it.
     is_already_asked = report.vacate == vacate
     if is_already_asked or deadline - now <= lead_time_s:
         return vacate

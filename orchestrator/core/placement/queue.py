@@ -1,4 +1,10 @@
-"""Runs the scheduler on the observed world, and answers each waiting job. PURE."""
+"""Runs the scheduler on the observed world, and answers each waiting job. PURE.
+
+A request is a job's wish for nodes, and an answer is its nodes or why it waits. Resting jobs are
+unchanged waiting jobs, whose requests and last answers are cached in ``resting``. A holder is a job
+that holds nodes. A claim is capacity that belongs to a waiting job while its victims leave. A stray
+group is one that exists although its attempt has ended.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +87,9 @@ def decide_queue(
         )
         requests = {}
     queue = [job for job in queue if job.id not in answers]
-    if world.nodes is None:  # keep a known reason, which says more than that Ray does not answer
+    # Ray does not answer, so nothing can be scheduled. A job that has a reason from the scheduler
+    # keeps it, because that says more.
+    if world.nodes is None:
         no_answer = WaitExplanation(
             Reason.UNREACHABLE, "the cluster does not answer, so no job can start"
         )
@@ -92,6 +100,7 @@ def decide_queue(
             if job.reason not in SCHEDULER_REASONS
         }
         return QueueDecision(_keep_changed_answers(answers, resting), jobs=jobs)
+    # A job whose snapshots are on nodes that may rejoin waits for them, without asking for others.
     affinity = SnapshotAffinity(world, now)
     answers |= affinity.await_nodes(queue)
     requests |= {
@@ -101,6 +110,7 @@ def decide_queue(
     }
     decided = _run_scheduler(world, jobs, requests, affinity, resting, now)
     news = _keep_changed_answers(answers, resting) | _keep_changed_answers(decided.answers, resting)
+    # Order each placed job's nodes so that they get the ranks whose snapshots they still have.
     news |= {
         job_id: affinity.arrange_nodes(job_id, answer)
         for job_id, answer in news.items()
@@ -140,10 +150,12 @@ def _run_scheduler(
         replace(node, free_cpus=0) if node.id in world.in_check else node for node in nodes.values()
     )
     pool = NodePool(list_node_capacities(usable, world.attempts.values(), world.groups))
+    # Steer jobs back to the nodes that keep their snapshots, and keep those nodes free for them.
     affinity.hold_capacity(pool, asking=pending)
     requests = affinity.prefer_snapshot_nodes(pending.values())
     if world.barred:
         requests = [_bar_suspect_nodes(request, world, pool) for request in requests]
+    # A steady job trains without news, so what an earlier pass built for it may still hold.
     cached_holders = {job_id: one.holder for job_id, one in resting.steady.items()}
     holders = [
         cached_holders.get(job.id) or build_running_job(job, attempt, world, nodes, now)
@@ -184,6 +196,7 @@ def _bar_suspect_nodes(
     Leave the request as it is if the job could run nowhere else.
     """
     barred = world.barred.get(request.project)
+    # The search returns nothing if too few of the other nodes are large enough.
     if barred and pool.find_closest_to_fitting(request.need, request.fewest, barred):
         return replace(request, barred=frozenset(barred))
     return request
@@ -210,6 +223,7 @@ def _estimate_starts_for_answers(
     now: float,
 ) -> QueueResponses:
     """Return those of the answers that get an estimated start, with that estimate added."""
+    # Jobs without a claim start when running jobs end, so their queue is played forward.
     queue = (
         jobs[job_id]
         for job_id, answer in answers.items()

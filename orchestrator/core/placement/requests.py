@@ -1,4 +1,10 @@
-"""Turns jobs and attempts into what the scheduler knows: requests and holders. PURE."""
+"""Turns jobs and attempts into what the scheduler knows: requests and holders. PURE.
+
+A request is a job's wish for nodes, and a holder is a job that has some. ``job.turn`` is the job's
+saved state in the scheduler. In a coordinator's ``NodeReport``, ``missing`` counts the nodes that
+the job lacks for its full size, and ``wanted`` adds the spares. ``gone`` has the indexes of lost
+nodes, ``idle`` those of spares, and ``shunned`` the ids of nodes that it cannot use.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +54,8 @@ def standing_changes_at(
     That is a second early, because of rounding. It is infinite once the job is overdue.
     """
     began_at = waiting_since(job, attempt) - job.waits.queued_s  # as if all its waits were one
-    # ``SchedulerConfig.level`` changes at half the longest wait, and at its end.
+    # The level changes at half the longest wait, and the job is overdue at its end. Within a second
+    # of either, return a time that has passed, so that the job is looked at again.
     for change_at in (began_at + rules.max_wait_s / 2, began_at + rules.max_wait_s):
         if now < change_at + 1.0:
             return change_at - 1.0
@@ -58,8 +65,9 @@ def standing_changes_at(
 def min_nodes_to_start(job: Job) -> int:
     """Return the fewest nodes on which the job may start.
 
-    A job starts small unless its script, or a checkpoint that we know nothing about, may need
-    all nodes.
+    A job may start with ``min_nodes`` if its script has shown that it allows another number of
+    ranks. If that is not known yet, it may do so unless it has a checkpoint, which may need all
+    nodes.
     """
     resources = job.spec.resources
     may_start_small = job.turn.elastic
@@ -150,10 +158,13 @@ def build_running_request(
         **_build_workload_fields(job, world.rules, job.waits.queued_s, now),
         need=need.with_selector(need.selector.agreeing_with(labels)),
         nodes=count,
+        # A job never gets a barred node, and gets an avoided one only if no other is free.
         barred=report.shunned | {place.node_id for place in attempt.nodes},
         avoided=job.turn.node_history.avoided | of_other_types,
-        # The copy holder is preferred only if it has the job's last good state.
+        # The node with a copy of the job's snapshot is preferred only if that copy is its last good
+        # state.
         preferred=_prefer_copy_holder(job, world, nodes) & {report.last_state_on},
+        # The scheduler spreads a job over machines, so it needs those on which the job stays.
         machines=tuple(
             place.name
             for place in attempt.nodes
@@ -169,7 +180,8 @@ def build_running_request(
 def _count_replacements(job: Job, attempt: Attempt, report: NodeReport, missing: int) -> int:
     """Return how many of the ``missing`` nodes take the place of lost or draining ones.
 
-    Only these may pass quota and limit. The others would let a job grow that runs below full size.
+    Only replacements may exceed the project's quota and limit. If the job already ran below its
+    full size, the other missing nodes would let it grow. The result may be negative.
     """
     if not report.gone and not report.draining:
         return 0
@@ -242,8 +254,11 @@ def build_running_job(
         barred=report.shunned if report else frozenset(),
         labels=_list_node_labels(attempt, nodes),
         leaving=attempt.state in (AttemptState.ENDING, AttemptState.REMOVING) and not is_stuck,
+        # A job that stays cannot be asked to make room at the moment.
         stays=report is None or refused or not (trains and can_vacate(job, world)),
         refused=refused,
+        # It cannot be preempted during its minimum run, which grows with its time to save and
+        # restore.
         protected_until=(turn.trains_since or now) + world.rules.min_run_for(switch_s),
         switch_s=switch_s,
         moves=moves,

@@ -1,6 +1,10 @@
 """Brings a job back to the nodes that keep its snapshots.
 
 PURE. A node that rejoins has a new id, so we go by its name.
+
+A job's site names the nodes on which it last trained with snapshots. After a lost attempt, the site
+is kept: those nodes hold on to the snapshots, and the job waits a short time for them to rejoin.
+``pool.claim`` keeps capacity on some nodes from all other jobs.
 """
 
 from __future__ import annotations
@@ -75,7 +79,8 @@ class SnapshotAffinity:
     def hold_capacity(self, pool: NodePool, asking: Collection[str]) -> None:
         """Keep the capacity on rejoined nodes for jobs that are not ``asking`` for it yet.
 
-        Otherwise the queue would take it.
+        Otherwise other jobs in the queue would take it. There are two such cases: a job waits for
+        the rest of its nodes, or its lost attempt is not removed yet.
         """
         for job in self._world.jobs:
             if job.desired is not DesiredJobState.RUN or job.id in asking:
@@ -117,7 +122,8 @@ class SnapshotAffinity:
         preferred = frozenset(
             node_id for name in site.nodes for node_id in self._ready_ids_by_name[name]
         )
-        # Snapshots are of no use on the nodes where the last attempt could not even start.
+        # If the last attempt could not even start, ``avoided`` has the nodes that may be at fault.
+        # Their snapshots are of no use then.
         if self._world.attempts[request.id].reason in CANNOT_START:
             preferred -= request.avoided
         avoided = (request.avoided | self._keeping_ids) - preferred
@@ -177,6 +183,8 @@ class SnapshotAffinity:
         """Return whether the job should still wait for the nodes of its site."""
         if site.waits_since is None:
             return False
+        # ``ready_nodes`` is the most that the cluster has had during this wait. If it has more now,
+        # nodes are still coming back.
         is_cluster_returning = self._ready_count > site.ready_nodes
         waited_s = abs(self._now - site.waits_since)  # another server's clock may be ahead
         return is_cluster_returning or waited_s < limit_s

@@ -3,6 +3,10 @@
 No clock, no I/O. Invariant: a plan with this memory equals one without it, except that resting jobs
 get no empty step. A job rests after the full rules have left it as it was, and only while all that
 they read stays the same. The simulation compares both plans.
+
+A step is the decision about one job. A resting job holds no nodes, and is skipped until it is
+woken, which removes it from this memory. A steady job trains without news, and its last step is
+reused.
 """
 
 from __future__ import annotations
@@ -88,11 +92,13 @@ class RestingJobs:
 
         Return the jobs of ``world`` that do not rest.
         """
+        # A change of settings, cost limits or experiments may concern any job, so it wakes all.
         shared_inputs = _shared_inputs(world, now)
         has_clock_gone_back = now < self._last_wake_at
         if shared_inputs != self._shared_inputs or has_clock_gone_back:
             self._forget(self.jobs)
             self.steady = {}
+        # Parents are the jobs that others wait for with ``after``.
         if world.parents != self._parents:
             changed_parents = {
                 job_id
@@ -119,7 +125,7 @@ class RestingJobs:
             for job_id, attempt in world.attempts.items()
             if self._attempts.get(job_id) is not attempt
         )
-        # A job that has changed is another object.
+        # The store returns the same object for an unchanged job, so identity shows a change.
         get_resting_job = self.jobs.get
         awake = tuple([job for job in world.jobs if get_resting_job(job.id) is not job])
         self._forget(job.id for job in awake)
@@ -129,7 +135,11 @@ class RestingJobs:
         return awake
 
     def add(self, job: Job, step: JobUpdate, world: ClusterView, now: float) -> None:
-        """Let the job rest if it can. ``step``: what the full rules have just decided."""
+        """Let the job rest if it can. ``step``: what the full rules have just decided.
+
+        A job with a live attempt can only become steady. For a job in the queue, also remember its
+        request, its last answer, and the time at which waiting changes its place.
+        """
         attempt = world.attempts.get(job.id)
         if step.changed or step.actions or _has_timer(job):
             return
@@ -164,7 +174,8 @@ class RestingJobs:
         inputs = _report_inputs(view)
         if inputs is None:
             return
-        # Otherwise its level, its minimum run or its expected end depends on the clock.
+        # The scheduler's view of the job can be cached only if nothing in it depends on the clock:
+        # neither its level in the queue, nor the end of its minimum run, nor its expected end.
         is_timeless = (
             world.rules.order == "fifo" and job.turn.trains_since and remaining_s(job) is None
         )
@@ -236,6 +247,7 @@ def _shared_inputs(world: ClusterView, now: float) -> object:
     It changes rarely.
     """
     rules = world.rules
+    # The members of an experiment share a run time, but only its level in the queue matters.
     levels = {
         set_id: level
         for set_id, run_s in rules.sets_run_s.items()

@@ -2,6 +2,10 @@
 
 A node keeps its workloads until their jobs end or the node is taken. So jobs that compete for a
 node never evict each other.
+
+A warm-up builds a running job's runtime and imports its libraries on a free node, so that the node
+can replace a lost one quickly. A workload stands for all jobs that need the same warm-up, and a
+site is one workload on one node. A mask has one bool for each node of the ``pool``.
 """
 
 from __future__ import annotations
@@ -74,6 +78,7 @@ class WarmUpState:
         """Return the state after a failure: cold, and due again after a growing pause."""
         backoff_s = min(RETRY_S * 2 ** min(self.setbacks, 10), REFRESH_S)
         wasted_s = now - self.started_at if self.is_running else 0.0
+        # Warm-ups are not billed, so one that has failed after a long time also pauses for long.
         pause_s = max(backoff_s, PAUSE_FACTOR * wasted_s)
         return WarmUpState(due_at=now + pause_s, is_warm=False, setbacks=self.setbacks + 1)
 
@@ -178,6 +183,8 @@ def list_requests(jobs: Sequence[Job], world: ClusterView) -> list[WarmRequest]:
             held = [labels[place.node_id] for place in attempt.nodes if place.node_id in labels]
             need = need.with_selector(need.selector.agreeing_with(held))
         report = node_report(job, attempt, world)
+        # Skip the nodes that the job avoids, that are barred for its project, or that it cannot
+        # use.
         barred = frozenset(job.turn.node_history.avoided).union(
             world.barred.get(job.project, ()), report.shunned if report else ()
         )
@@ -230,6 +237,7 @@ def _propose_warm_ups(
             fitting = pool.nodes_with_capacity(request.need, request.barred)
             has_workload = pool.mask(workload_nodes)
             candidates = fitting & available & ~has_workload
+            # The request has enough suitable warm nodes for this round, or no node is left for it.
             if (fitting & has_workload).sum() >= wanted_count or not candidates.any():
                 continue
             if (candidates & unused).any():  # prefer a node without any workload
@@ -241,7 +249,8 @@ def _propose_warm_ups(
             busy_ids.add(node_id)
             running_by_project[request.workload.project] += 1
             yield WarmUpSite(node_id, request.workload), request.job_id
-    # Retry or refresh the known warm-ups that are due, and that a job still wants.
+    # Retry or refresh the known warm-ups that are due, and that a job still wants. The requests are
+    # reversed, so that the first job of each workload wins.
     first_job_of = {request.workload: request.job_id for request in reversed(requests)}
     for site, warm_up in known.items():
         is_due = warm_up.due_at <= now and site.workload in first_job_of

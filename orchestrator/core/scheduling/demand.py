@@ -38,10 +38,12 @@ def compute_demand(decided: SchedulingResult, holders: Iterable[RunningJob]) -> 
     for request in decided.queue:
         if nodes_left <= 0:
             break
-        # The accounts count claims already.
+        # A job with a claim on capacity is charged to its project already, so it takes nothing
+        # more.
         gpus_per_node = 0 if request.id in decided.claims else request.need.gpus
         limit_left = below_limit.get(request.project, math.inf)
         quota_left = in_quota.get(request.project, math.inf)
+        # A preemptible job may borrow GPUs beyond the quota, so only the limit caps it.
         allowed_gpus = limit_left if request.preemptible else min(limit_left, quota_left)
         nodes = request.nodes
         if gpus_per_node and gpus_per_node * nodes > allowed_gpus:

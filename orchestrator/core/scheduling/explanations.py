@@ -1,6 +1,11 @@
 """Turns a schedule into an answer for each waiting job: its nodes, or why it waits. PURE.
 
 An explanation names the job's quota, the jobs ahead of it, and its victims.
+
+A claim is capacity that belongs to a waiting job, and its victims are the jobs that must leave it.
+An obstacle is a reason to wait other than capacity, such as the project's quota or limit. Requests
+with equal needs have the same ``shape`` object. A job borrows if it uses GPUs beyond its project's
+quota.
 """
 
 from __future__ import annotations
@@ -118,6 +123,7 @@ class _WaitExplainer:
             return WaitExplanation(
                 Reason.WAITING_FOR_ROOM,
                 f"{text}; {position}",
+                # Only a claim with victims is saved with the job.
                 claim=claim if claim.evictions else None,
             )
         obstacle = self._decided.obstacles[request.id]
@@ -171,6 +177,7 @@ def describe_victims(claim: CapacityClaim, jobs: Mapping[str, Job]) -> str:
             " after the minimum run, which ends "
             f"{datetime.fromtimestamp(claim.due_at, UTC):%b %-d at %H:%M:%S} UTC"
         )
+    # A claim has no victims of its own if other jobs free the capacity anyway.
     if not claim.evictions:
         return (
             "jobs that are ending free that room"

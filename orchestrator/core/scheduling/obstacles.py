@@ -1,4 +1,8 @@
-"""Tells a job why it cannot start, and what the nodes offer instead. PURE."""
+"""Tells a job why it cannot start, and what the nodes offer instead. PURE.
+
+A selector is what a job requires of its nodes' labels. A domain is a set of nodes that agree in the
+labels that ``selector.same`` names, and all nodes of a job must be in one domain.
+"""
 
 from __future__ import annotations
 

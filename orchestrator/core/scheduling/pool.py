@@ -134,12 +134,15 @@ class NodePool:
         # Each sort key has one value per node, and lower is better.
         sort_keys: list[NodeMask | IndexArray] = [~self.mask(preferred)] if preferred else []
         cold_keys = [~self.mask(warm)] if warm else []
+        # Some machine has several nodes. Add a key that spreads the job over machines, in the order
+        # that the other criteria give.
         if self._has_siblings:
             other_criteria = self._stack_above_free([self.mask(avoided), *sort_keys, *cold_keys])
             sort_keys.append(self._count_siblings(fitting, other_criteria, machines))
         sort_keys += cold_keys
         by = self._stack_above_free(sort_keys) if sort_keys else None
         wanted_spares = 0 if preferred else spares
+        # A job that may mix GPU types first tries to get a single type.
         for selector in need.selector.choices():
             if self.count_in_largest_domain(fitting, selector) >= count:
                 columns = self._choose_columns(
@@ -327,7 +330,8 @@ class NodePool:
         sizes_without_avoided = np.bincount(domains[~avoided[ranked]])
         with_spares = np.flatnonzero(sizes_without_avoided >= count + spares)
         candidates = with_spares if len(with_spares) else np.flatnonzero(sizes >= count)
-        # Find the position in the ranking at which each candidate has its last needed node.
+        # Find the position in the ranking at which each candidate has its last needed node. The
+        # stable sort lists the positions domain by domain, and keeps each domain's in their order.
         positions_by_domain = np.argsort(domains, kind="stable")
         domain_starts = np.cumsum(sizes) - sizes
         complete_at = positions_by_domain[domain_starts[candidates] + count - 1]

@@ -6,6 +6,12 @@ Invariants
   order. The rest is borrowed.
 - Jobs that cannot be preempted stay within the quota. In a project without one, they stay within
   the GPUs that are in no quota.
+
+A quota guarantees a project some GPUs, of one type or of any. Its limit caps all its GPUs,
+including borrowed ones. A holder is a job that holds nodes, and a victim is one that must leave
+them. A holder's ``lendable`` GPUs are those that it borrows unless a quota covers them, and
+``surplus_nodes`` is how many nodes it can give up by shrinking. A request can start with as few as
+``fewest`` nodes.
 """
 
 from __future__ import annotations
@@ -77,9 +83,10 @@ class QuotaAccount:
             self._cached_unpreemptible.update(self._count_gpus_by_type(holder, holder.nodes))
 
     def remove(self, holder: RunningJob, nodes: Collection[str]) -> None:
-        """Stop counting these nodes of a holder.
+        """Free the quota that these nodes of a victim use. They still count toward the limit.
 
-        It is not asked for more until it has left them.
+        If it keeps other nodes, it is added again with ``stays``, so that it is not asked for more
+        until it has left these.
         """
         self.holders.remove(holder)
         self.used_gpus -= holder.gpus
@@ -313,8 +320,11 @@ class QuotaAccounts:
         awaited_types = set[str]()  # an earlier request waits for the quota of these GPU types
         must_wait = dict[str, bool]()
         for request in queue:
+            # Skip requests without GPUs, for replacements or spares, and those with a claim on
+            # capacity.
             if not request.need.gpus or request.replaces or request.only_spares or request.claim:
                 continue
+            # A running job that wants to grow also has the GPUs that it holds already.
             new_gpus = request.need.gpus * request.fewest
             total_gpus = new_gpus + gpus_by_job.get(request.id, 0.0)
             if not request.preemptible:
@@ -322,6 +332,8 @@ class QuotaAccounts:
                 if is_limit_awaited or (gpu_types and gpu_types <= awaited_types):
                     must_wait[request.id] = is_limit_awaited
                 elif all(new_gpus > quota_left[kind] for kind in gpu_types):
+                    # It fits no quota now, so it waits for each type whose quota could ever cover
+                    # it.
                     awaited_types |= {
                         kind
                         for kind in gpu_types

@@ -2,6 +2,9 @@
 
 PURE. A job reserves only the nodes that it will use, and there only what it needs. Others may use
 that capacity if they will make way for it, or end before it can start (Lifka, EASY, 1995).
+
+A bid is a job's request for nodes, cut down to the GPUs that its quota allows. It can start with as
+few as ``fewest`` nodes.
 """
 
 from __future__ import annotations

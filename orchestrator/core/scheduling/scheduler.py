@@ -11,6 +11,13 @@ Invariants
 A holder is a job that holds nodes, and a victim is a holder that must make room. A claimant is a
 job whose claim waits for its victims to leave. A bid is a request, cut down to the GPUs that it may
 have. A borrower uses GPUs beyond its project's quota.
+
+A quota guarantees a project some GPUs, and its limit caps all its GPUs. A share is a project's
+borrowed GPUs per weight. A request wants ``nodes`` nodes, and can start with ``fewest``. Requests
+with equal needs have the same ``shape``. A replacement takes the place of a running job's lost or
+draining node, and a spare is a node that a job holds in reserve. A job cannot be preempted during
+its minimum run, and a claim binds only once that is over for all its victims. A reservation
+preempts no job, but keeps later jobs from delaying a waiting one.
 """
 
 from __future__ import annotations
@@ -151,6 +158,7 @@ class _SchedulerPass:
         self._searched_shapes = set()
         self._hopeless_shapes = set()
         for request in self._order_by_share(borrowers):
+            # An equal request has just found neither capacity nor victims, so skip the search.
             if request.shape in self._hopeless_shapes and request.claim is None:
                 self.result.queue.append(request)
             else:
@@ -165,6 +173,7 @@ class _SchedulerPass:
             if request.claim is not None and request.claim.binds
         ]
         claimed_nodes = {node for _, claim in claims for node in claim.nodes}
+        # ``_is_binding`` needs to know which jobs are on the claimed nodes.
         if claimed_nodes:
             for holder in self.holders.values():
                 if not claimed_nodes.isdisjoint(holder.nodes):
@@ -211,6 +220,8 @@ class _SchedulerPass:
         borrowers = {
             name: [] if self.rules.project(name).quota else queue for name, queue in queues.items()
         }
+        # These generators are lazy, so each sees the quota that earlier placements have left. They
+        # append to ``borrowers`` while the merge runs.
         quota_queues = [
             self._filter_by_quota(queue, borrowers[name])
             for name, queue in queues.items()
@@ -231,7 +242,8 @@ class _SchedulerPass:
                 continue
             quota_left = self.shares.by_type(account, account.quota_left(request.key))
             bid = self._cap_request(request, quota_left)
-            # A claimant's bid is never capped, so its account must say whether it borrows.
+            # Anything but a CappedRequest means that the quota does not cover the request. A
+            # claimant's bid is never capped, so its account must say whether it borrows.
             if isinstance(bid, CappedRequest) and not (claimant and account.borrows(claimant)):
                 self.result.in_quota.add(request.id)
                 self._serve(bid, request)
@@ -256,6 +268,7 @@ class _SchedulerPass:
             elif request.claim is None:
                 borrowers.append(request)
                 continue
+            # A running job that borrows already can grow only as a borrower.
             is_growing_borrower = (
                 request.id in self.holders
                 and not request.replaces
@@ -313,6 +326,8 @@ class _SchedulerPass:
             return self._held_back[request.id]
         allowed_gpus = quota_left
         may_borrow = request.preemptible or request.replaces
+        # A job that cannot be preempted must not borrow. It gets only what is left for such jobs:
+        # of its project's quota, or without one, of the GPUs that are in no quota.
         if not in_quota and not may_borrow and need.gpus and self.shares.has_quotas:
             allowed_gpus = self.shares.left_for_unpreemptible(
                 self.shares.account_of(request.project)
@@ -357,10 +372,13 @@ class _SchedulerPass:
         account = self.shares.account_of(bid.request.project)
         if len(self.result.placed) >= MOST_STARTS:
             return SchedulingObstacle.NEXT_PASS
+        # A claimant has its victims already, so only see whether it can start now.
         if request.id in self._claimants:
             if account.gpus_below_limit >= 0:  # else its victims in the project must leave first
                 self._place(bid, self.result.reservations)
             return None
+        # Shrink the bid to the project's limit. If even its fewest nodes exceed that, other jobs of
+        # the project must end first.
         if account.gpus_below_limit < bid.need.gpus * bid.nodes and bid.need.gpus:
             nodes_within_limit = int(account.gpus_below_limit // bid.need.gpus)
             bid = bid._replace(nodes=max(request.fewest, min(bid.nodes, nodes_within_limit)))
@@ -372,7 +390,8 @@ class _SchedulerPass:
             return None
         may_preempt = bid.in_quota or request.preemptible or request.replaces
         if account.project.quota and bid.need.gpus and not may_preempt:
-            # It would push jobs ahead of it out of the quota, which only idle GPUs are worth.
+            # This job cannot be preempted, so it would push jobs ahead of it out of the quota. That
+            # is allowed for GPUs that are idle, but not by preempting or reserving.
             return SchedulingObstacle.QUOTA
         self._claim_or_reserve(bid, limit_victims=())
         return None
@@ -398,7 +417,8 @@ class _SchedulerPass:
         claim = self.result.claims.get(bid.request.id)
         if claim is not None:
             return self._place_claimant(bid, claim, reservations)
-        # Ignore barred nodes and reservations at first, so the answer holds for all equal needs.
+        # First test without barred nodes and reservations. A failure then holds for all requests
+        # with equal needs, and can be remembered.
         if (bid.need, request.fewest) in self._needs_without_capacity:
             return False
         free_nodes = self.pool.nodes_with_capacity(bid.need)
@@ -434,6 +454,7 @@ class _SchedulerPass:
         """
         request = bid.request
         count = len(claim.nodes)
+        # Its project is charged for the claimed nodes, so it must stay with their GPU types.
         claimed_types = frozenset(self.pool.gpu_type(node) for node in claim.nodes)
         need = request.need.with_selector(request.need.selector.only_gpu_types(claimed_types))
         # Lift the claim for now, or it would keep the capacity from its own job too.
@@ -471,6 +492,8 @@ class _SchedulerPass:
         Return whether there is a claim.
         """
         request = bid.request
+        # Skip the search if it has been in vain for an equal request, if this pass has searched too
+        # much, or if the cluster is too small anyway.
         skips_search = (
             request.shape in self._searched_shapes
             or self._candidates_examined > MAX_CANDIDATES_PER_PASS
@@ -484,6 +507,8 @@ class _SchedulerPass:
         self._candidates_examined += SEARCH_COST_IN_CANDIDATES
         # Listed lazily, because earlier victims may already leave enough capacity.
         get_tiers = cache(partial(self._list_candidates, bid, limit_victims))
+        # ``before`` is the capacity once the jobs that leave in any case have left. The search
+        # frees the candidates in a copy, ``after``.
         before = self.pool.outlook()
         before.give_back((holder.need, node) for holder in limit_victims for node in holder.nodes)
         barred = find_barred_nodes(bid, self.result.reservations, self.now)
@@ -498,6 +523,8 @@ class _SchedulerPass:
                     self._searched_shapes.add(request.shape)
                 return True
         self._searched_shapes.add(request.shape)
+        # Even all candidates together are not enough. Reserve capacity, counting on them and on the
+        # jobs that will end by themselves.
         awaited_holders = self._find_awaited_holders(get_tiers)
         if not limit_victims:
             reservation = BackfillReservation(bid, self.pool, after, awaited_holders)
@@ -554,7 +581,8 @@ class _SchedulerPass:
         interrupted = [
             holder for holder, eviction in evictions if eviction.remedy is not EvictionKind.SPARE
         ]
-        # The nodes may also depend on the victims of an earlier claim.
+        # Find the end of the last minimum run. The nodes may also depend on the victims of an
+        # earlier claim.
         protected_until = max(
             *(holder.protected_until for holder in interrupted),
             *(self._node_free_at.get(node, 0.0) for node in choice.nodes),
@@ -564,6 +592,8 @@ class _SchedulerPass:
         if not binds:
             due_at = protected_until
         elif interrupted:
+            # Wait a moment before interrupting a job. Ray may not list capacity yet that has just
+            # become free.
             due_at = self.now + CONFIRM_S
         else:
             due_at = self.now
@@ -618,7 +648,8 @@ class _SchedulerPass:
             leaving &= set(eviction.nodes)
         self._vacated_nodes[holder.id] = leaving
         self.pool.expect_free(holder.need, leaving)
-        # For each new node that it moves to, one old node stays in its project's account.
+        # A victim that moves will use as many GPUs elsewhere. So for each new node that it gets,
+        # one old node stays in its project's account.
         new_node_count = len(set(eviction.to) - set(holder.nodes))
         self.shares.account_of(holder.project).remove(holder, sorted(leaving)[new_node_count:])
 
@@ -636,7 +667,11 @@ class _SchedulerPass:
                 yield holder, eviction
 
     def _is_binding(self, request: PlacementRequest, claim: CapacityClaim) -> bool:
-        """Return whether a saved claim still holds."""
+        """Return whether a saved claim still holds.
+
+        It must not have expired, and must still suit the request. Its remaining victims must be
+        able to leave, the quotas must still allow it, and the job must fit once they have left.
+        """
         has_expired = self.now - claim.due_at > CLAIM_TIMEOUT_S
         if has_expired or not claim.evictions:
             return False
@@ -695,6 +730,7 @@ class _SchedulerPass:
         for node in claim.nodes:
             for holder in self._holders_by_node.get(node, ()):
                 vacated_for_others = self._vacated_nodes.get(holder.id, ())
+                # A holder keeps its capacity unless it leaves this node, for this claim or another.
                 if node not in leaving.get(holder.id, vacated_for_others):
                     capacities[node] = subtract_capacity(capacities[node], holder.need.capacity)
         fits = all(has_capacity(free, request.need.capacity) for free in capacities.values())

@@ -8,6 +8,13 @@ Invariants
 
 The waiting job's request is the ``bid``. A holder is a job that holds nodes. A project's share is
 its borrowed GPUs per weight.
+
+A borrower uses GPUs beyond its project's quota. A holder's ``key`` is its place in its project's
+queue: by priority, then level, then age. The level rises with a job's run time, if the queue's
+order uses that. A request is overdue after the longest allowed wait. A job cannot be preempted
+during its minimum run. A holder ``stays`` if it cannot make room at the moment, ``moves`` if it can
+change nodes without losing a step, and can give up ``surplus_nodes`` by shrinking. Its ``idle``
+nodes are spares.
 """
 
 from __future__ import annotations
@@ -105,7 +112,8 @@ def list_candidates(
                 tier = tiers.setdefault((_MINIMUM_RUN_TIER,), [])
             else:
                 kind = _BORROWERS_TIER if account.borrows(holder) else _IN_QUOTA_TIER
-                # A priority means nothing outside its project.
+                # A priority means nothing outside its project, so other projects' jobs get the
+                # bid's. Tiers sort by their keys: low priorities and high levels go first.
                 priority = holder.priority if account is bid_account else bid.request.priority
                 tier = tiers.setdefault((kind, priority, -holder.level), [])
             cost = holder.cost
@@ -141,7 +149,9 @@ def _must_give_up_spares(
 def _find_jobs_behind(bid: CappedRequest, account: QuotaAccount) -> Iterator[RunningJob]:
     """Return the holders of the bid's own project that rank behind it, the last first."""
     key = bid.request.key
-    if key.level:  # age alone does not count, because the other job soon reaches the next level
+    # If the queue has levels, a job of the same priority and level is not behind just for being
+    # younger. It soon reaches the next level anyway.
+    if key.level:
         key = key._replace(created_at=math.inf)
     first_behind = bisect_right(account.holders, key, key=attrgetter("key"))
     behind = account.holders[first_behind:]
@@ -167,7 +177,8 @@ def _find_preemptible_borrowers(
         return
     for holder in filter(other.borrows, reversed(other.holders)):
         nodes = holder.training_nodes
-        # It may lose only some, and those that it has alone are of most use.
+        # A job that can shrink keeps as many nodes as its quota covers. It offers those that it
+        # shares with the fewest other jobs, because they are of most use.
         if holder.surplus_nodes:
             most_shared_first = sorted(nodes, key=lambda node: -shares.job_count_by_node[node])
             nodes = tuple(most_shared_first[other.count_covered_nodes(holder) :])
@@ -325,7 +336,8 @@ def _choose_on_node(
             break
     if single_victim == candidates[:1]:  # it is the cheapest of all, so nothing beats it
         return candidates[:1]
-    # The other option starts with all, and spares the dearest ones as long as the rest is enough.
+    # The other option starts by evicting all. Then it lets the dearest ones stay, one by one, as
+    # long as the rest frees enough.
     freed_by_all = map(sum, zip(*amounts, strict=True))
     surplus = list(map(sub, freed_by_all, lacking))
     evicted = []
@@ -358,11 +370,14 @@ def _plan_eviction(
     """Return the mildest way for ``holder`` to leave ``nodes``.
 
     ``claimed``: all nodes of the waiting job, to which the victim must not move.
+
+    In that order, it gives up only spares, moves to other nodes, shrinks, or is suspended.
     """
     lost_training_count = len(set(nodes) - holder.idle)
     if not lost_training_count:
         return PlannedEviction(holder.id, holder.attempt, EvictionKind.SPARE, nodes)
     if holder.moves:
+        # New nodes must agree with its old ones in their labels. It uses its own spares first.
         need = holder.need.with_selector(holder.need.selector.agreeing_with(holder.labels))
         elsewhere = pool.nodes_with_capacity(need, {*claimed, *holder.nodes, *holder.barred})
         remaining_spares = holder.idle - set(nodes)

@@ -51,10 +51,12 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
     inputs or outputs. For ranks, cores and memory, it lets the server choose.
     """
     document = dump_spec(spec)
-    # For now, null marks the resources that the server is to choose.
+    # The dump has defaults for the resources that the server is still to choose. Mark those with
+    # null while the changes are applied.
     document["resources"] |= dict.fromkeys(spec.resources.left_open)
     if spec.roles is not None:
         del document["resources"]["processes_per_node"]  # follows from roles and nodes
+    # A sweep's new metric needs a goal too, because the old one may rank it upside down.
     if lacks_goal(changes):
         raise InvalidSpecError(FieldError("sweep.metric.goal", GOAL_REQUIRED))
     changed_paths: set[tuple[str, ...]] = set()
@@ -63,10 +65,11 @@ def with_changes(spec: JobSpec, changes: Mapping[str, Any]) -> JobSpec:
             raise InvalidSpecError(FieldError(".".join(path), TWICE))
         changed_paths.add(path)
         _set_field(document, path, value)
+    # A field such as ``strategy`` returns to its default if only the one it depends on changes.
     for field, other in BELONGS_TO.items():
         if (other,) in changed_paths and (field,) not in changed_paths:
             del document[field]
-    # Drop those nulls again, because only a field that is left out stays open.
+    # Drop the nulls again, because the server chooses only resources that are left out.
     if isinstance(document["resources"], dict):
         document["resources"] = {
             name: value
@@ -138,6 +141,7 @@ def _set_field(document: dict[str, Any], path: tuple[str, ...], value: Any) -> N
         raise InvalidSpecError(
             FieldError(".".join(path), f"unknown field; {section} has no fields of its own")
         )
+    # The cases are: a field of a nested section, an ordinary value, and the removal of an entry.
     if below:
         siblings = section_values.get(name)
         if not isinstance(siblings, dict | None):

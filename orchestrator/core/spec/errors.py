@@ -88,6 +88,7 @@ def list_field_errors(error: ValidationError, model: type[BaseModel] = JobSpec) 
         if path[:1] == ["secrets"] and not all(map(is_env_name, path[1:])):
             path = ["secrets"]  # an invalid name may be a secret's value, so do not show it
         context = item.get("ctx", {})
+        # KeepStep's own validators may name another field than the one that was being validated.
         name = context.get("field") or ".".join(path)
         # A list also counts as too short if its entries were refused, and they have their own
         # errors.
@@ -123,6 +124,7 @@ def _locate_field(
             index = str(remaining[0])
             entry_path, entry_info, section = _locate_field(remaining[1:], After)
             return [*path, index, *entry_path], entry_info if entry_path else info, section
+        # Go down into a section. Any other field ends the path, except for an index or a key.
         inner = section_model(info)
         if inner is not None:
             if not remaining:

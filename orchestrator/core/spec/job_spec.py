@@ -408,6 +408,7 @@ class JobSpec(SpecSection):
                 "1 to 64; change nodes or roles"
             )
             raise make_spec_error(text, "resources.nodes")
+        # 1 is the default, so it does not count as a contradiction.
         if value.processes_per_node not in (1, per_node):
             raise make_spec_error(
                 f"roles has {ranks} ranks, {per_node} per node; set it to that, or leave it out",
@@ -440,6 +441,8 @@ class JobSpec(SpecSection):
     def _resources_fit_the_strategy(self) -> JobSpec:
         """Check the resources of a strategy with one process. Only that may set its devices."""
         resources = self.resources
+        # With ``needs_strategy``, this strategy is only the default, and the server will choose one
+        # that can use several nodes.
         if self.one_process and not self.needs_strategy:
             if resources.nodes != 1:
                 raise make_spec_error(
@@ -474,9 +477,11 @@ class JobSpec(SpecSection):
     @model_validator(mode="after")
     def _the_command_fits_the_resources(self, info: ValidationInfo) -> JobSpec:
         """Check that the options of a launcher such as torchrun agree with ``resources``."""
+        # A stored spec may be older than this rule, and must still load.
         if info.context == STORED:
             return self
         resources = self.resources
+        # If the user has left the number of ranks out, the launcher's option will set it.
         is_open = "processes_per_node" in resources.left_open
         ranks_per_node = None if is_open else resources.processes_per_node
         try:
@@ -532,6 +537,8 @@ class JobSpec(SpecSection):
 
     @model_validator(mode="after")
     def _a_trial_can_succeed(self, info: ValidationInfo) -> JobSpec:
+        # A trial ends after ``trial.steps``, so from step 0 it cannot reach a later
+        # ``success.steps``. A stored spec may be older than this rule.
         if (
             self.trial
             and self.start_from is None
@@ -579,7 +586,7 @@ class JobSpec(SpecSection):
         gpus = self.resources.gpus_per_node
         about_strategy = find_strategy(self.framework, self.strategy).caveat
         about_sharing = sharing_caveat(self.framework, self.resources.processes_per_node, gpus)
-        # Only the first is shown.
+        # Of these three remarks about the ranks, only the first that applies is shown.
         about_ranks = about_strategy or about_sharing or self._idle_caveat
         caveats = (about_ranks, confinement_caveat(self.env, gpus))
         return ". ".join(caveat for caveat in caveats if caveat)

@@ -96,6 +96,7 @@ def with_values(spec: JobSpec, name: str, values: dict[str, str]) -> JobSpec:
         "env": spec.env | literal,
         "command": _fill_command(spec.command, values),
     }
+    # ``after`` and ``max_cost`` apply to the sweep as a whole, not to each member.
     return spec.model_copy(update=changes | {"sweep": None, "after": (), "max_cost": None})
 
 
@@ -147,7 +148,9 @@ def expanded_bytes(command: tuple[str, ...], values: dict[str, str]) -> int:
 def _fill_command(command: tuple[str, ...], values: dict[str, str]) -> tuple[str, ...]:
     """Return the command with a member's ``values`` in place of $NAME and ${NAME}.
 
-    A command that needed a shell only for that runs without one, and so gets its warm start back.
+    A command is either a list of words, or ``SHELL`` followed by one script. A script that needed
+    the shell only for these variables becomes a list of words. It can then be forked from a
+    launcher that has already imported the framework, and starts faster.
     """
 
     def fill(text: str, is_script: bool) -> str:

@@ -43,6 +43,7 @@ def find_script(spec: JobSpec) -> str | None:
     if spec.sweep:  # fill in the placeholders with the values of any one member
         values, _ = find_extreme_values(spec.sweep)
         member = with_values(spec, spec.name, values)
+    # Look through a leading launcher such as torchrun, at what each rank runs.
     command = rank_command(spec.framework, member.command)
     program = find_python_program(command)
     if program is not None and program.kind == "script":

@@ -7,6 +7,10 @@ Invariants
 - The stored spec has all values, so neither a new node nor a new release changes a job.
 - Jobs whose GPUs fit on a node together also fit with their cores and memory, if that node has 1
   core and 2 GiB per GPU.
+
+A launcher is a program such as torchrun at the start of the command. A sweep runs many jobs, its
+members, whose values are filled into the command. ``resources.left_open`` names the resources that
+the user has left out.
 """
 
 from __future__ import annotations
@@ -80,6 +84,8 @@ def apply_defaults(spec: JobSpec, nodes: Sequence[Node]) -> JobSpec:
         "memory_gb": memory_gb,
     }
     try:
+        # The user's values override the defaults. Validate again, because the result may break a
+        # limit.
         resources = Resources.model_validate(
             defaults | spec.resources.model_dump(exclude_unset=True)
         )
@@ -120,6 +126,8 @@ def _pick_member_command(spec: JobSpec) -> tuple[str, ...]:
     """
     if spec.sweep is None:
         return spec.command
+    # The first set of values avoids a shell wherever a parameter can, and the second needs one
+    # wherever it can.
     plainest_values, other_values = find_extreme_values(spec.sweep, needs_shell)
     plainest = with_values(spec, spec.name, plainest_values).command
     other = with_values(spec, spec.name, other_values).command
@@ -145,8 +153,10 @@ def derive_name(command: Sequence[str]) -> str:
 
     It is "job" if that would not be a valid name.
     """
+    # A shell command is SHELL followed by one word, its script.
     if tuple(command[:-1]) == SHELL:
         command = _find_main_words(command[-1]) or command
+    # ``rank_command`` looks through a leading launcher, at what each rank runs.
     program = find_python_program(rank_command("pytorch", command))
     if program is not None and program.kind == "module":
         name = program.argv[0]

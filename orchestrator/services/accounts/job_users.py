@@ -18,7 +18,8 @@ CACHE_S = 5  # listing a job's files asks once for each folder
 def find_file_user(project: Project) -> FileUser | None:
     """Return the ids of a project's Unix user; None if it has none.
 
-    Raises PermissionError if this machine lacks the account.
+    That is the account that an admin has named in ``unix_user``, else the automatic ``uid`` that
+    KeepStep has assigned. Raises PermissionError if this machine lacks the named account.
     """
     if project.unix_user is None:
         if project.uid is None or os.geteuid() != 0:  # only root switches to an automatic user

@@ -50,13 +50,16 @@ class ProjectUsers:
     def choose_user(self, job: Job) -> UnixUser | None:
         """Return the Unix user of a job, and give its project a uid if it needs one.
 
-        None: the job may run as root.
+        An account that an admin has named for the project wins. Otherwise the user is the project's
+        uid. If no uid is left, the result carries a ``refusal`` that says so. None: the job needs
+        no user of its own, and may run as root.
         """
         project = self._store.projects.all().get(job.project) or Project(job.project)
         uid = project.uid
         needs_uid = uid is not None or self._isolate_admins or self._has_other_authors(job, project)
         if needs_uid and uid is None:
             uid = self._store.projects.assign_uid(project.name, self._uids)
+        # In the server's own storage, only root can create the job's folder for that user.
         gets_folder = self._is_in_local_server_storage(job)
         if project.unix_user is not None:
             return UnixUser(project.unix_user, gets_folder)
@@ -92,9 +95,11 @@ class ProjectUsers:
         )
 
     def _limit_trust(self, spec: GroupSpec, job: Job) -> GroupSpec:
-        """Keep the job from taking code from another user.
+        """Return the spec with limits that keep the job from running another Unix user's code.
 
-        A job's folder names its image and packages, and may hold pickles.
+        A job's folder names its image and packages, and its checkpoints may hold pickles. So flag a
+        starting checkpoint (``origin``) from an untrusted job, and name the folder of the retried
+        job only if that is trusted.
         """
         origin = spec.origin
         if origin and origin.job_id and not self._find_trusted_job(origin.job_id, job.project):
@@ -112,7 +117,10 @@ class ProjectUsers:
         return self._roots.folder_of(parent)
 
     def _find_trusted_job(self, job_id: str | None, project: str) -> Job | None:
-        """Return a job, unless its folder belongs to the Unix user of another project."""
+        """Return a job if ``project`` may trust its files, else None.
+
+        It may if the job is its own, or belongs to a project without a Unix user.
+        """
         source = self._find_job(job_id)
         if source is None or source.project == project:
             return source
@@ -149,7 +157,8 @@ class ProjectUsers:
     def _list_earlier_folders(self, spec: GroupSpec, job: Job) -> tuple[str, ...]:
         """Return the folders of the project's other jobs that this one reads.
 
-        They may date from before the project had its user.
+        They may date from before the project had its Unix user, so the nodes must hand them over to
+        that user.
         """
         urls = [
             spec.parent_url,
@@ -164,7 +173,8 @@ class ProjectUsers:
         }
         folders = []
         for source in filter(None, map(self._find_job, sorted(job_ids))):
-            # While a job is active, root may still run the code in its folder.
+            # While a job is active, root may still run the code in its folder. So the user must not
+            # get to write there yet.
             at_rest = source.state.final or source.state is JobState.SUSPENDED
             if (
                 at_rest

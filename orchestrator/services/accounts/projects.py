@@ -89,6 +89,7 @@ class ProjectService(ScopedService):
         for name, node_id, gpus in self._store.projects.held_gpus():
             if name in views:
                 view = views[name]
+                # A project can have one quota for each GPU type.
                 quota_name = view.project.quota_name(gpu_type_by_node.get(node_id, ""))
                 view.used[quota_name] += gpus
         return sorted(views.values(), key=lambda view: view.project.name)
@@ -131,6 +132,7 @@ class ProjectService(ScopedService):
             detail=", ".join(f"{field} = {json.dumps(value)}" for field, value in changes.items()),
         )
         changes = dict(changes)
+        # Users give an amount, but the project stores a limit with its state.
         if "max_cost" in changes:
             amount = changes.pop("max_cost")
             changes["cost_limit"] = CostLimit(amount) if amount else None
@@ -144,6 +146,7 @@ class ProjectService(ScopedService):
         if changes.get("unix_user"):
             self._prepare_unix_user(project)
         self._store.projects.save(project, changes)
+        # If users other than admins may run jobs in a new project, it needs a uid of its own.
         self._unix_users.assign_uids()
         self._wake.set()
         return self.one(name)

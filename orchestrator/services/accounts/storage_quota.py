@@ -32,9 +32,10 @@ class StorageQuota:
             self._require_growth(size - self._store.of_item(self._user, item))
 
     def record_manifest(self, upload_id: str, size: int, stored_bytes: int) -> None:
-        """Count a manifest.
+        """Add the ``size`` of an upload's manifest to what the user has sent for that upload.
 
-        The upload then counts with at most its ``stored_bytes``, even if parts of it came twice.
+        A part that came twice was counted twice. So also cap the count at ``stored_bytes``, the
+        upload's real size in storage.
         """
         if self._is_limited:
             sent_bytes = self._store.of_item(self._user, upload_id) + size

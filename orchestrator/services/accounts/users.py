@@ -177,6 +177,8 @@ class UserService(ScopedService):
             expires_at = min(expires_at, asking_token.expires_at)
         token, secret = self._new_token(user, name, expires_at)
         self.principal.audit(target=token.id, detail=f"token {name!r} of user {user}")
+        # The store also forgets long expired tokens. It checks again that the asking token has the
+        # permission that we have relied on, because it may have been revoked meanwhile.
         self._store.add_token(
             token,
             _hash_secret(secret),

@@ -36,6 +36,7 @@ def admit_job(
     """
     project = _choose_project(spec.project, projects, queries.principal)
     problems = list(_find_quota_problems(spec, project))
+    # Admins may name any place. Others must not reach the files of the server or of other projects.
     if not queries.principal.may(Permission.ADMINISTER):
         foreign_paths = [
             path for other in projects.values() if other is not project for path in other.paths
@@ -79,7 +80,11 @@ def _choose_project(
 
 
 def _find_quota_problems(spec: JobSpec, project: Project) -> Iterator[FieldError]:
-    """Yield an error if the job needs more GPUs than its project could ever give it."""
+    """Yield an error if the job needs more GPUs than its project could ever give it.
+
+    The project's limit is a hard cap. GPUs beyond its quota are borrowed, and only a preemptible
+    job may borrow.
+    """
     resources = spec.resources
     # An elastic job can start with fewer nodes, unless it starts from a checkpoint.
     fewest_nodes = resources.nodes if spec.start_from else resources.min_nodes or resources.nodes
@@ -147,7 +152,14 @@ def _explain_forbidden_place(
 ) -> str | None:
     """Return why a user who is not an admin may not name a path or URL, or None if they may.
 
-    ``server_folders`` start with the server's storage. ``foreign_paths`` belong to other projects.
+    The first rule that applies decides:
+
+    1. The URL must be plain, so that we can see where it leads.
+    2. A path with a job id must be inside the folder of that job, which must be of this project.
+    3. ``server_folders``, the first of which is the server's storage, are closed.
+    4. The paths that an admin has given the project are open.
+    5. A project without such paths may use any place outside ``foreign_paths``, those of other
+       projects.
     """
     if not _is_plain_url(url):
         return (
@@ -170,7 +182,6 @@ def _explain_forbidden_place(
         return f"{url} contains or is part of KeepStep's own files; choose another place"
     if _is_in_project_paths(url, project):
         return None
-    # A project without paths may use any place that no other project has.
     if project.paths or any(_overlaps(place, _canonicalize_url(path)) for path in foreign_paths):
         return (
             f"{url} is not among the paths of project {project.name}; "

@@ -43,9 +43,10 @@ class BackupReconciliation:
 
 
 def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReconciliation:
-    """Update the attempts, checkpoints and pins of all jobs.
+    """Update the attempts, checkpoints and pins of all jobs, and return what we have found.
 
-    No server may use ``store``. Raises the errors of storage.
+    Jobs may have gone on after the backup, and their folders show how far. No server may use
+    ``store``. ``fence``: the number of its lease. Raises the errors of storage.
     """
     layout = build_storage_layout(storage)
     result = BackupReconciliation()
@@ -57,6 +58,7 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
     for job in _list_all_jobs(store):
         unknown_ids.discard(job.id)
         url = storage_url(job.id, job.spec, layout)
+        # A job that has never started has no folder to lose.
         is_missing = job.started_at is not None and not open_folder(url).exists()
         if not job.state.final:
             job = _account_for_attempts(store, job, attempts.get(job.id), url, fence)
@@ -67,11 +69,14 @@ def update_from_storage(store: SqlStore, storage: str, fence: int) -> BackupReco
                     JobEvent(job.id, time.time(), Reason.SUSPEND_REQUESTED, NO_FOLDER),
                 )
             elif job.desired is DesiredJobState.RUN and read_outcome(url, job.id) is None:
+                # It has not left a final outcome in its folder, so the next server runs it.
                 result.continuing.append(job.id)
         if is_missing:
             result.missing.append(job.id)
             continue
         try:
+            # List the checkpoints that storage has now. A file in each one says whether it is
+            # pinned.
             inventory.refresh(job)
             for checkpoint in store.checkpoint_urls(job.id):
                 is_pinned = open_folder(checkpoint).size(PINNED) is not None
@@ -102,11 +107,13 @@ def _account_for_attempts(
 ) -> Job:
     """Advance a job past the attempts that ran after the backup, and return it.
 
-    The owner record in its folder at ``url`` names the newest attempt. If there were none, let the
-    last one end as for `keepstep down`, which costs no budget.
+    The owner record in its folder at ``url`` names the newest attempt. If the backup's own attempt
+    is still the newest and looks live, mark it as for `keepstep down`, so that its end costs no
+    restart budget.
     """
     owner = read_owner(url)
     if owner and owner.job_id == job.id:
+        # One step ends the backup's attempt, and another adds the newest one as lost.
         while step := catch_up_job(job, attempt, owner.attempt, owner.generation, time.time()):
             job = store.save_step(step, fence)
             attempt = step.attempt

@@ -35,6 +35,7 @@ class InventoryUpdater:
         """
         in_database = self._store.checkpoint_urls(job.id)
         in_storage = self._stored.list_records(self._folder_of(job), expected=bool(in_database))
+        # Skip unreadable manifests, and checkpoints that another job has written.
         own_records = {
             url: record
             for url, record in in_storage.items()

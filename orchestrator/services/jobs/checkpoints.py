@@ -82,7 +82,9 @@ class CheckpointService(ScopedService):
         """Read every byte of a checkpoint and save the result. Raises NotFoundError."""
         checkpoint = self.checkpoint(ref, step)
         problem = self._stored.verify(checkpoint.url)
-        if problem is not None:  # retention may have removed it meanwhile
+        # It may only look damaged because retention has removed it meanwhile. So update the list
+        # first. If the step is gone, ``checkpoint`` then raises NotFoundError.
+        if problem is not None:
             self._inventory.refresh(self._jobs.job(checkpoint.job_id))
             was_replaced = self.checkpoint(checkpoint.job_id, step).url != checkpoint.url
             if was_replaced:  # by a newer one of the same step
@@ -90,7 +92,7 @@ class CheckpointService(ScopedService):
         self._store.save_check(
             checkpoint.job_id, CheckpointCheck(checkpoint.url, self._clock.now(), problem)
         )
-        if problem is not None and checkpoint.problem is None:
+        if problem is not None and checkpoint.problem is None:  # the damage is news
             text = f"the checkpoint of step {step} ({checkpoint.url}) is damaged: {problem}"
             self._jobs.add_event(
                 self._jobs.job(checkpoint.job_id),
@@ -105,6 +107,9 @@ class CheckpointService(ScopedService):
 
         Raises NotFoundError, RefusedError ``checkpoint_damaged``, ``checkpoint_in_use``,
         ``input_in_use``.
+
+        The pin is a file in storage, which the job's coordinator respects. New jobs rely on its
+        copy in the database. So a pin goes into storage first, and leaves the database first.
         """
         checkpoint = self.checkpoint(ref, step)
         if pinned and not _ask_storage(checkpoint, self._stored.pin):
@@ -113,6 +118,7 @@ class CheckpointService(ScopedService):
                 f"the checkpoint of step {step} is no longer in storage; retention has removed it",
             )
         if not pinned:
+            # This refuses if another job still needs the checkpoint.
             self._references.begin_unpin(checkpoint)
             _ask_storage(checkpoint, self._stored.unpin)
         was_pinned = checkpoint.pinned_at is not None

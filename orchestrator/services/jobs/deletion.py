@@ -72,9 +72,12 @@ class DeletionService(ScopedService):
                 "try again in a moment"
             )
             raise RefusedError("job_not_removed", text)
+        # This refuses if other jobs need the data. Otherwise it marks the job, so that no new job
+        # can rely on it, and an interrupted deletion is finished later.
         self._references.begin_job_deletion(job.id, self._clock.now())
-        if job.set_state:
+        if job.set_state:  # a sweep or study
             self._delete_members(job, why)
+        # Deleting the members has made each of them the subject of the audit entry.
         self.principal.audit(target=job.id)
         self._remove_folder(job)
         self._store.delete_job(job.id)
@@ -95,7 +98,7 @@ class DeletionService(ScopedService):
             self._stored.remove_folder(self._folder_of(job))
         except Unavailable as error:
             text = f"its folder cannot be removed: {error}; KeepStep tries again every 10 minutes"
-            if job.deleting_at is None:  # else the event exists already
+            if job.deleting_at is None:  # only at the first try, not at each retry
                 self._jobs.add_event(
                     job, JobEvent(job.id, self._clock.now(), str(Reason.NOT_REMOVED), text)
                 )

@@ -64,11 +64,14 @@ class DrillService(ScopedService):
         if fault == "corrupt_checkpoint":
             self._protect_newest_checkpoint(job)
         try:
+            # The job's coordinator injects the fault. Its answer comes from the job, so we check
+            # it.
             description: str = validate_response(
                 str, self._groups.drill(job.id, job.attempt, fault, rank)
             )
         except ValueError as error:
             raise RefusedError("drill_not_possible", str(error)) from error
+        # Mark the event's text as the job's words, not KeepStep's.
         source = attempt_source(job.attempt)
         self._jobs.add_event(
             job,
@@ -88,9 +91,10 @@ class DrillService(ScopedService):
         return description
 
     def _protect_newest_checkpoint(self, job: Job) -> None:
-        """Raise RefusedError if a drill would damage a needed or pinned checkpoint.
+        """Raise RefusedError if the newest intact checkpoint is pinned, or another job needs it.
 
-        Coordinators check the pin too, except those of 0.2.
+        The drill ``corrupt_checkpoint`` would damage that one. Coordinators check the pin too,
+        except those of release 0.2.
         """
         checkpoints, _ = self._queries.checkpoints(job.id, CHECKPOINTS_SEARCHED, None)
         newest = next(

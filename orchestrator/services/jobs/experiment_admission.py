@@ -1,4 +1,9 @@
-"""Checks what is special about a new sweep, study or chain, and makes its record."""
+"""Checks what is special about a new sweep, study or chain, and makes its record.
+
+A "set" is a sweep or a study. Its members are jobs, and those of a study are its trials. A
+comparison is a study that runs the specs in ``study.others`` beside its own. A chain is jobs that
+wait for each other with ``after``.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +46,8 @@ def resolve_awaited_jobs(spec: JobSpec, queries: JobQueries) -> JobSpec:
             raise InvalidSpecError(
                 FieldError(f"after.{number}.job", explain_unknown_job(dependency.job, spec.project))
             )
+        # The checkpoint for ``start_from`` is chosen now, so it cannot come from a job that we must
+        # still wait for.
         if (
             not parent.state.final
             and spec.start_from
@@ -76,9 +83,10 @@ def admit_members(
     study = study.model_copy(update={"others": compared_specs})
     spec = spec.model_copy(update={"study": study})
     if study.kind == "compare":
-        require_length(spec, study)
+        require_length(spec, study)  # something must say where the full run ends
     if compared_specs:  # its trials were admitted above
         return spec
+    # Check one trial for each number of nodes.
     without_secrets, _ = split_secret_values(spec)
     trials = plan_study_trials(without_secrets).values()
     one_trial_per_size = {trial.resources.nodes: trial for trial in trials}
@@ -93,7 +101,11 @@ def admit_members(
 
 
 def _check_members(spec: JobSpec, sweep: Sweep) -> None:
-    """Raise InvalidSpecError if a sweep's extreme values make an invalid or too large member."""
+    """Raise InvalidSpecError if a sweep's extreme values make an invalid or too large member.
+
+    A sweep may have too many members to check each. So we build only those with the shortest and
+    the longest values, which could make the command empty or too long.
+    """
     _, longest_values = find_extreme_values(sweep, lambda value: len(value.encode()))
     command_bytes = expanded_bytes(spec.command, longest_values)
     if command_bytes > MAX_TEXT_BYTES:
@@ -106,6 +118,7 @@ def _check_members(spec: JobSpec, sweep: Sweep) -> None:
         member = _validate_spec(
             dump_spec(with_values(spec, spec.name, values)) | {"secrets": {}}, ""
         )
+        # The control loop holds the specs of all active members in memory.
         member_bytes = len(member.model_dump_json().encode())
         max_parallel = MAX_MEMBERS_BYTES // member_bytes
         if sweep.parallel > max_parallel:
@@ -171,9 +184,10 @@ def initialize_job(job: Job, original: Job | None) -> Job:
     ``original``: the job that it retries.
     """
     spec = job.spec
-    state = None
+    state = None  # it stays None for a single job
     if spec.sweep or spec.study:
         state = ExperimentState(spec.sweep.size if spec.sweep else len(plan_study_trials(spec)))
+    # The retry of a sweep goes on where the original has stopped.
     if original and original.set_state and _can_keep_results(spec, original):
         state = replace(original.set_state, counts={}, ending=None)
     if state and spec.sweep:
@@ -194,8 +208,9 @@ def initialize_job(job: Job, original: Job | None) -> Job:
 def _can_keep_results(spec: JobSpec, original: Job) -> bool:
     """Return whether the retry of a sweep, with ``spec``, keeps the results of the ``original``.
 
-    Scores of other code do not count. But an unfinished sweep without a metric goes on with
-    repaired code.
+    It must be the same sweep, with the same project, storage and length. New code discards the
+    results, because scores of different code cannot be compared. The exception is an unfinished
+    sweep without a metric, which goes on with the repaired code.
     """
     old = _with_winners_as_inputs(original)
     if spec.sweep is None or old.sweep is None:

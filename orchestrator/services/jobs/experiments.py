@@ -50,6 +50,8 @@ class ReportService:
                 f"job {job.id} is neither a sweep nor a study, so it has no report; "
                 f"try `keepstep usage {job.id}`",
             )
+        # A sweep is ranked on request. A study stores its findings when it concludes, and until
+        # then its status message stands in.
         findings = (
             self._build_sweep_findings(job, limit)
             if job.spec.sweep
@@ -75,6 +77,7 @@ class ReportService:
         metric = job.spec.sweep.metric
         highest_first = metric is not None and metric.goal == "maximize"
         ranked = self._store.sets.ranked(job.id, highest_first, limit)
+        # The curves come from storage, which may hang. The report is still useful without them.
         try:
             curves = (
                 self._calls.wait(
@@ -122,6 +125,7 @@ def describe_max_cost(spec: JobSpec, nodes: KnownNodes, costs: CostService, now:
         cpus = trial.nodes * trial.cpus_per_node
         shares = [HardwareShare(gpus, cpus, labels) for labels in nodes.labels(trial)]
         rates_by_trial.append([costs.rate((share,), now) for share in shares])
+    # Name an amount of money only if no price is missing.
     are_all_priced = all(
         rates and not any(rate.missing for rate in rates) for rates in rates_by_trial
     )

@@ -81,6 +81,7 @@ class InputChecks:
         job = queries.results_of(job)
 
         def check() -> None:
+            # Each stored output has a manifest, ``outputs/<name>.json``.
             files = open_folder(storage_url(job.id, job.spec, self._roots)).child("outputs").files()
             names = sorted(
                 file.name.removesuffix(".json") for file in files if file.name.endswith(".json")
@@ -96,6 +97,7 @@ class InputChecks:
 
     def _check_upload(self, upload_id: str, ownership: OwnershipService) -> None:
         """Refuse an upload that is incomplete, or that the user may not use."""
+        # Another user's upload looks like a missing one.
         if not ownership.may_use(upload_id):
             raise _UnusableInputError(
                 f"upload {upload_id} does not exist; `keepstep upload --list` shows yours"
@@ -147,7 +149,8 @@ class InputChecks:
     def _is_missing_on_nodes(self, path: Path) -> bool:
         """Return whether a path is missing here, on a disk that the nodes see too."""
         storage = local_path(self._roots.jobs)
-        # The nodes mount the disk of the storage, but each has its own root disk.
+        # The nodes see the disk that holds the storage, unless that is the root disk, of which each
+        # machine has its own.
         on_shared_disk = storage is not None and (
             _find_device(path) == _find_device(storage) != _find_device(Path("/"))
         )

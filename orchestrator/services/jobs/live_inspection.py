@@ -62,10 +62,10 @@ class LiveJobService:
     def open(
         self, ref: str, rank: int, command: Sequence[str], terminal: Terminal | None
     ) -> tuple[Job, str]:
-        """Record a command, and return the job and the command's id.
+        """Prepare a command beside a rank and record it. Return the job and the command's id.
 
-        It starts with the first ``read`` or ``write``. Raises like ``stacks``, and RefusedError
-        ``rank_out_of_range``, ``exec_not_possible``.
+        An empty ``command`` opens a shell. It starts with the first ``read`` or ``write``. Raises
+        like ``stacks``, and RefusedError ``rank_out_of_range``, ``exec_not_possible``.
         """
         job = self._require_running_job(ref)
         token = secrets.token_hex(16)

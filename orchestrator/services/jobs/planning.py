@@ -45,15 +45,19 @@ class JobPlanner(ScopedService):
         Changes nothing. Raises InvalidSpecError, RefusedError ``storage_unusable``.
         """
         spec = self._validator.admit(spec)
+        # Without a fence (the leader's lease number), observing changes nothing.
         world = self._observer.world(None)
         now = self._clock.now()
         projects = self._store.projects.all()
         # The observer reads no projects while no job is active.
         world = replace(world, rules=replace(world.rules, projects=projects))
+        # See the groups and nodes as the reconciler's next pass would.
         world = apply_cordons(with_newest_reports(world), self._store.nodes.records(), now)
         without_secrets, _ = split_secret_values(spec)
         job = new_job(PLANNED_JOB_ID, without_secrets, now, project=spec.project)
         job = initialize_job(job, original=None)
+        # Two things can keep the job out of the queue: jobs that it waits for, and a hold, such as
+        # its project's reached cost limit.
         if spec.after:
             job = chains.decide_chained_job(job, self._store.sets.parents([job]), now).job
             if job.chain.awaits:

@@ -1,4 +1,11 @@
-"""Finds out whose data the paths of a job lead to, and refuses to give up data that a job needs."""
+"""Finds out whose data the paths of a job lead to, and refuses to give up data that a job needs.
+
+A "reference" records that a job needs some data. Its source is another job's folder, an upload or a
+bundle of code. The jobs that still need some data are its "dependents".
+
+Servers of release 0.2 store jobs without references. So each question about dependents first calls
+``_backfill``, which records the missing ones.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +102,8 @@ class DataReferences(ScopedService):
         if names:
             yield DataReference(ReferenceKind.BUNDLE, names[0].removesuffix(".zip"))
         for owner in self._store.references.read_definitions(JOB_ID.findall(place)):
-            # An unrelated user must not be able to block a deletion.
+            # A reference blocks the deletion of its source. Record none for a job of a project in
+            # which this user may not run jobs.
             if not self.principal.may(Permission.RUN, owner.project):
                 continue
             names = _split_below(place, storage_url(owner.id, owner.spec, self._roots))
@@ -142,7 +150,7 @@ class DataReferences(ScopedService):
         self._refuse_if_needed(f"unpin the checkpoint of step {checkpoint.step}", dependents)
 
     def refuse_damage(self, checkpoint: TrackedCheckpoint) -> None:
-        """Refuse a drill on a checkpoint that a job needs."""
+        """Refuse a drill (a fault injected on purpose) on a checkpoint that a job needs."""
         self._backfill()
         dependents = self._store.references.find_checkpoint_dependents(
             checkpoint.job_id, checkpoint.url
@@ -155,9 +163,10 @@ class DataReferences(ScopedService):
         return self._store.references.list_needed_sources()
 
     def _backfill(self) -> None:
-        """Record the references of jobs from older versions.
+        """Record the references of the jobs that a server of an older version has stored.
 
-        Their servers may still add jobs after the database is upgraded.
+        Such servers may still add jobs after the database is upgraded, so this cannot be a
+        migration.
         """
         table = self._store.references
         job_ids = table.list_unrecorded()
@@ -171,7 +180,8 @@ class DataReferences(ScopedService):
     ) -> set[DataReference]:
         """Return the data that a job from an older version refers to.
 
-        Of its paths, an ended job needs only its storage and a checkpoint in a bundle.
+        That is what it names by id, and what its paths lead to. Of the paths of an ended job, only
+        two still matter: its own storage, and a checkpoint inside a bundle.
         """
         references = set(list_named_references(job.spec, job.origin))
         for kind, url in list_paths(job.spec, job.origin):
@@ -252,6 +262,8 @@ def _trace_path(url: str) -> list[str]:
     pending = list(reversed(path.parts))  # a stack of the names that are still to follow
     folder = "/"
     links: list[str] = []
+    # Resolve the path name by name, as the kernel does. A link puts the names of its destination on
+    # the stack. We stop at a missing folder, and append the rest unresolved.
     while pending and len(links) <= MAX_LINKS and os.path.isdir(folder):
         place = _join_path(folder, pending.pop())
         try:

@@ -65,7 +65,8 @@ class RetentionLoop:
         """Delete everything that is due. Raises Unavailable, OSError."""
         if not self._is_leader():
             return
-        # If the clock was ahead at the start, new jobs must not count as old.
+        # Our steady clock does not follow a corrected system clock. Take the earlier of the two, so
+        # that new jobs never count as old.
         now = min(self._clock.now(), time.time())
         self._delete_jobs(self._store.being_deleted(), "its deletion was interrupted")
         if self._keep_days is not None:
@@ -77,6 +78,7 @@ class RetentionLoop:
         self._store.projects.forget(removed_uploads)
 
     def _remove_unused_bundles(self, untouched_since: float) -> None:
+        """Remove unneeded bundles and partial files that are untouched since a Unix time."""
         self._bundles.remove_parts(untouched_since)
         # List the bundles before reading the jobs, because a submit renews its bundle.
         old_bundles = self._bundles.older_than(untouched_since)
@@ -95,7 +97,7 @@ class RetentionLoop:
                 return
             try:
                 self._deletion.delete(job_id, why)
-            except NotFoundError:
+            except NotFoundError:  # someone else has just deleted it
                 pass
             except (RefusedError, UnreadableRecordError) as error:
                 _log.info("not deleted yet: %s", error, extra={"job": job_id})

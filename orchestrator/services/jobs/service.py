@@ -3,6 +3,10 @@
 Every operation here and in the services beside this one is idempotent, and every refusal has a
 stable ``code``. All can also raise the store's Unavailable and UnreadableRecordError. Plain reads
 are in ``JobQueries``.
+
+``ref`` is a job's id or name. A "set" is a sweep or a study, whose members are jobs. An "intent" is
+a function that returns the changed job and the text of its event. A "hold" is a reason for KeepStep
+itself to keep a job suspended.
 """
 
 from __future__ import annotations
@@ -105,6 +109,7 @@ class JobService(ScopedService):
         def mark_cancelled(job: Job) -> tuple[Job, str]:
             is_already_requested = job.desired is DesiredJobState.CANCEL
             if force and not job.state.final:
+                # A study also comes here, to end a trial that has reached its target value.
                 text = (
                     "its study stops it at the target"
                     if job.is_at_target
@@ -124,7 +129,8 @@ class JobService(ScopedService):
             return replace(job, desired=DesiredJobState.CANCEL, grace_s=grace_s), text
 
         job = self._save_intent(ref, JobVerb.CANCEL, Reason.CANCEL_REQUESTED, mark_cancelled)
-        # A suspended job may have kept base checkpoints for a next attempt, which will never come.
+        # A suspended job may have kept base checkpoints, which verify its resume. That resume will
+        # never come now.
         if job.attempt:
             self._stored.discard_bases(self._folder_of(job), job.attempt)
         return job
@@ -153,7 +159,8 @@ class JobService(ScopedService):
 
         def mark_resumed(job: Job) -> tuple[Job, str]:
             self.respect_suspension(job, job.suspended_by, JobVerb.RESUME)
-            # A user cannot end a hold, such as a reached cost limit, by resuming the job.
+            # A job that is suspended although it should run may have a hold, such as a reached
+            # cost limit. A user cannot end that by resuming the job.
             if (
                 job.state is JobState.SUSPENDED
                 and job.desired is DesiredJobState.RUN
@@ -162,6 +169,7 @@ class JobService(ScopedService):
                 raise RefusedError(
                     "job_is_held", f"job {job.id} cannot resume: it is {job.message}"
                 )
+            # Also end the pause of a job that keeps losing attempts.
             job = replace(job, turn=replace(job.turn, retry_at=None))
             job = replace(job, desired=DesiredJobState.RUN, suspended_by=None)
             return job, f"{self.principal.who} resumed the job"
@@ -261,7 +269,9 @@ class JobService(ScopedService):
         text = f"{self.principal.who} set {', '.join(descriptions)}"
 
         def apply_changes(job: Job) -> tuple[Job, str]:
+            # End a pause after lost attempts. The new revision sends the change to a running job.
             turn = replace(job.turn, retry_at=None, revision=job.turn.revision + 1)
+            # The stored spec holds no secret values. ``_save_intent`` encrypts and saves those.
             fields = {name: value for name, value in changes.items() if name in LIVE_FIELDS}
             spec, _ = with_live_changes(job.spec, fields)
             return replace(job, spec=spec, turn=turn), text
@@ -299,6 +309,7 @@ class JobService(ScopedService):
             for member_id in self._queries.active_members(saved.id):
                 with suppress(RefusedError):  # it is ending
                     self._save_intent(member_id, JobVerb.SUSPEND, reason, intent, secrets)
+            # Loading the members has made the last one the subject of the audit entry.
             self.principal.audit(target=saved.id)
         return saved
 
@@ -352,6 +363,7 @@ class JobService(ScopedService):
         """Add an event to a job, even if the job changes at the same time."""
         for _ in range(_TRIES):
             try:
+                # Saving the unchanged job locks its row, which keeps its events in order.
                 self._store.save_intent(job, event)
             except VersionConflictError:
                 job = self.job(job.id)

@@ -1,6 +1,10 @@
 """Finds the checkpoint from which a new job starts.
 
 Never picks one that its job may remove while the new job waits.
+
+That checkpoint is the job's "origin". A retry's "parent" is the job that it retries. A checkpoint
+is "ruined" if NaN has spread through it, or a rollback has abandoned it. Active jobs prune their
+old checkpoints, except pinned ones.
 """
 
 from __future__ import annotations
@@ -41,6 +45,7 @@ class OriginResolver:
         Raises NotFoundError ``checkpoint_not_found``, RefusedError ``checkpoint_damaged``,
         ``no_sound_checkpoint``.
         """
+        # The database's list of checkpoints may lag behind storage.
         self._inventory.refresh(parent)
         if step is not None:
             requested = self._queries.checkpoint(parent.id, step)
@@ -99,6 +104,7 @@ class OriginResolver:
         source = self._queries.job(wanted.job or "", project)
         if source is None:
             raise _start_from_error("job", explain_unknown_job(wanted.job or "", project))
+        # For a sweep, ``results_of`` returns its best member.
         origin = self._choose_checkpoint(self._queries.results_of(source), wanted)
         return replace(origin, is_of_other_project=source.project != project)
 
@@ -107,6 +113,7 @@ class OriginResolver:
 
         Without a step, that is the newest one that is usable and safe from pruning.
         """
+        # The database's list of checkpoints may lag behind storage.
         self._inventory.refresh(source)
         if wanted.step is not None:
             requested = self._queries.checkpoint(source.id, wanted.step)
@@ -164,6 +171,7 @@ def find_origin_at_path(
     path = spec.start_from.path or ""
     url = path.rstrip("/") or "/"
     remedy = "The server and all nodes must be able to read it"
+    # A relative path names a checkpoint inside the job's uploaded code.
     if spec.start_from.in_working_dir:
         if bundle_url is None:
             raise _start_from_error(
@@ -174,8 +182,11 @@ def find_origin_at_path(
         url = f"{bundle_url}/{posixpath.normpath(path)}".removesuffix("/.")
         remedy = "It must be inside working_dir, and no ignore rule may leave it out of the upload"
     try:
+        # Read a local path as the job's Unix user, so that it reveals nothing that the job may not
+        # read.
         is_local = local_path(url) is not None and not spec.start_from.in_working_dir
         user = find_file_user(project) if is_local else None
+        # None accepts a checkpoint from any number of ranks.
         world_size = None if spec.roles else spec.resources.world_size
         step = stored.inspect(url, world_size, user)
         return Origin(job_id="", url=url, step=step)
@@ -196,7 +207,8 @@ def _as_origin(checkpoint: TrackedCheckpoint) -> Origin:
 def _is_ruined(job: Job, checkpoint: TrackedCheckpoint) -> bool:
     """Return whether it is useless to train on from this checkpoint.
 
-    Metrics alone count only if the job has declared NaN an error.
+    ``finite`` only says whether the metrics were finite at that step. So it counts only if the job
+    has declared NaN an error.
     """
     return checkpoint.ruined or (job.spec.restart.stop_on_nan and not checkpoint.finite)
 

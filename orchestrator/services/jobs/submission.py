@@ -1,4 +1,9 @@
-"""Creates jobs: new ones, and retries of ended ones."""
+"""Creates jobs: new ones, and retries of ended ones.
+
+A retry's "parent" is the job that it retries. A job's "origin" is the checkpoint that it starts
+from. ``chosen`` names the fields that the user left out and the server filled in. "Sealed" secrets
+are encrypted.
+"""
 
 from __future__ import annotations
 
@@ -89,12 +94,14 @@ class SubmissionService(ScopedService):
         values. Raises KeyReusedError, InvalidSpecError, RefusedError ``bundle_not_found``,
         ``storage_unusable``, ``secrets_locked``.
         """
+        # List these first, because ``admit`` fills them in.
         chosen = list_unset_fields(spec)
         spec = self._validator.admit(spec)
         origin = self._validator.starts_from(spec, planning=False)
         now = self._clock.now()
         # Check this last, because older clients upload the code when nothing else is wrong.
         self._validator.check_bundle(spec)
+        # The stored spec keeps only the names of its secrets.
         spec, secret_values = split_secret_values(spec)
         job = new_job(self._new_id(), spec, now, origin=origin, chosen=chosen)
         event = JobEvent(job.id, now, str(Reason.SUBMITTED), self._describe_submission(job))
@@ -108,6 +115,8 @@ class SubmissionService(ScopedService):
         origin = job.origin
         if origin is not None:
             message += f"; starts {_describe_origin(origin)}"
+            # If the user named no step, say whether we have skipped a newer checkpoint that NaN
+            # ruined.
             wants_latest = job.spec.start_from is not None and job.spec.start_from.step is None
             source = self._queries.job(origin.job_id) if wants_latest and origin.job_id else None
             if source:
@@ -133,9 +142,11 @@ class SubmissionService(ScopedService):
         """
         parent = self._jobs.job(ref)
         require_verb_allowed(JobVerb.RETRY, parent)
+        # A retry must not get around an operator's suspension.
         self._jobs.respect_suspension(
             parent, self._queries.suspending_operator(parent), JobVerb.RETRY
         )
+        # Leave open again what the server chose for the parent, because the nodes may have changed.
         spec = reopen_resources(parent.spec, parent.chosen)
         new_secrets: Mapping[str, str] = {}
         if changes:
@@ -144,11 +155,14 @@ class SubmissionService(ScopedService):
         spec = self._admit_retry(spec, parent)
         origin = self._origins.find_retry_origin(parent, step)
         now = self._clock.now()
+        # The parent keeps its own code from being deleted. So check only new code, and a study,
+        # whose compared jobs may have code of their own.
         if spec.bundle != parent.spec.bundle or spec.study:
             self._validator.check_bundle(spec)
 
         job = new_job(self._new_id(), spec, now, parent=parent.id, origin=origin, chosen=chosen)
         job = initialize_job(job, original=parent)
+        # Keep what the parent has learned about the arguments that its script needs to resume.
         job = replace(job, protection=parent.protection.for_retry())
         message = f"submitted as a retry of job {parent.id}; starts {_describe_retry_start(job)}"
         if step is None:
@@ -197,11 +211,13 @@ class SubmissionService(ScopedService):
         ``key`` is the idempotency key. ``request_hash`` does not cover the ``secret_values``.
         """
         script_warnings = self._validator.check_script(job.spec)
+        # The data of other jobs and uploads that its paths lead to, which must then stay.
         path_references = self._validator.resolve_paths(job)
         job = replace(job, project=job.spec.project or DEFAULT_PROJECT, user=self.principal.user)
         if key and self.principal.token is not None:
             # Each user has their own keys. Keys have no spaces, so no one can forge this prefix.
             key = f"{self.principal.user} {key}"
+        # The project's other users may now use the job's code and uploads too.
         for spec in with_compared_specs(job.spec):
             self._ownership.add_project_as_owner(spec, job.project)
         if job.parent is not None:
@@ -256,6 +272,8 @@ class SubmissionService(ScopedService):
             raise RefusedError("secrets_locked", text) from error
         except SourceDeletedError as error:
             raise RefusedError("parent_deleted", f"{error}; submit a new job") from error
+        # An earlier request has made this job, but with other secrets. It matched either by the
+        # idempotency key, or as an active retry.
         if key is not None:
             raise KeyReusedError(
                 f"Idempotency-Key: {key!r} was already used with different secrets; "

@@ -103,6 +103,7 @@ class SpecValidator(ScopedService):
         spec = self._inputs.resolve_inputs(
             resolve_awaited_jobs(spec, self._queries), self._queries, self._ownership
         )
+        # For a sweep or study, also check the jobs that it will run.
         spec = admit_members(spec, partial(self.admit, new_storage=False), self._known_nodes)
         if new_storage:
             self._references.refuse_nested_storage(spec)
@@ -135,6 +136,7 @@ class SpecValidator(ScopedService):
         names in ``spec.bundle``, if that is not stored yet.
         """
         warnings = []
+        # A study may compare several jobs, each with its own code.
         specs = with_compared_specs(self.admit(spec)) if spec.study else [spec]
         for job_spec in specs:
             script = find_script(job_spec)
@@ -166,9 +168,10 @@ class SpecValidator(ScopedService):
         if start_from is None:
             return None
         projects = self._store.projects.all()
+        # Find the job's project, and refuse a path that the user may not name before we read it.
         admitted = admit_job(spec, projects, self._queries, self._server_folders)
         project = projects[admitted.project or DEFAULT_PROJECT]
-        if start_from.path is None:
+        if start_from.path is None:  # it names a job
             return self._origins.resolve_start_from(start_from, project.name)
         if start_from.in_working_dir:
             if planning and not (spec.bundle and self._has_bundle(spec.bundle)):
@@ -179,15 +182,17 @@ class SpecValidator(ScopedService):
         )
 
     def resolve_paths(self, job: Job) -> set[DataReference]:
-        """Return the references of a new job's paths.
+        """Return a reference to each job, upload or bundle that a new job's paths lead into.
 
-        Raises InvalidSpecError if their data is gone.
+        Saved references keep that data from being deleted. Raises InvalidSpecError if it is gone
+        already.
         """
         paths = list(list_paths(job.spec, job.origin))
         if not paths:
             return set()
         references = self._references.resolve_paths(paths)
-        # Look again: a job that was deleted since the first check has given no reference.
+        # A path into a job that was deleted since ``admit`` has given no reference, and no error.
+        # So check again that the inputs and the starting checkpoint exist.
         for spec in with_compared_specs(job.spec):
             self._inputs.resolve_inputs(spec, self._queries, self._ownership)
         starts_from_path = job.origin is not None and not job.origin.job_id

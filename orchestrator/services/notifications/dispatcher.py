@@ -3,6 +3,9 @@
 - Only the leading server sends. It removes a notification after the receiver has accepted it, so a
   crash can repeat a notification but not lose it.
 - Each target gets its messages in a thread of its own. So a dead or slow one delays no other.
+
+A target is a webhook, mailbox or chat. The "fence" is the number of this server's lease, by which
+the database refuses a former leader.
 """
 
 from __future__ import annotations
@@ -63,9 +66,11 @@ class NotificationDispatcher:
         fence = self._get_fence()
         if fence is None:
             return []
+        # A new leader first saves its setting ``webhook_url`` as a target, or removes that target.
         if fence != self._setting_saved_fence:
             self._outbox.save_setting_target(self._build_setting_receiver(), fence)
             self._setting_saved_fence = fence
+        # Queue each new notification for the targets that want it.
         self._outbox.distribute(fence)
         self._running_sends = {
             target_id: call for target_id, call in self._running_sends.items() if not call.done()
@@ -74,6 +79,7 @@ class NotificationDispatcher:
         now = self._clock.now()
         if not waiting_ids:
             return []
+        # A target whose last try has failed is due only after a pause.
         due = [
             target
             for target in self._outbox.targets()
@@ -107,7 +113,11 @@ class NotificationDispatcher:
                 self.once()
 
     def _send_pending(self, target: NotificationReceiver, fence: int) -> None:
-        """Send the target's notifications until one must be repeated."""
+        """Send the notifications that wait for a target, until one fails and must be repeated.
+
+        Related ones go out as one message, a digest. Those that repeat what the target has already
+        heard are discarded. A digest that is older than GIVE_UP_S is dropped without another try.
+        """
         with self._pause_after_error():
             digests, repeats = plan_digests(
                 self._outbox.pending(target), target.health.heard, self._clock.now()

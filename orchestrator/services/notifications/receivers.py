@@ -1,6 +1,9 @@
 """What operators do with targets: add, list, change, test and remove them.
 
 A target outlives the expiry of the token that added it, because alarms must not stop by themselves.
+
+A target is a webhook, mailbox or chat that gets notifications. The one named SETTING stands for the
+server's setting ``webhook_url``.
 """
 
 from __future__ import annotations
@@ -84,6 +87,7 @@ class ReceiverService(ScopedService):
             if url_scheme(url) in WEBHOOKS
             else None
         )
+        # The URL is encrypted too, because most services put their token into it.
         values = {"url": url, "secret": secret} if secret else {"url": url}
         try:
             sealed = self._vault.seal(values)
@@ -126,6 +130,7 @@ class ReceiverService(ScopedService):
             f"This is a test of the target {name}, sent by {self.principal.actor}.",
             project=project,
         )
+        # A failed test must not count as a dropped notification in the target's health.
         result = replace(self.send(target, notification), is_final=False)
         self._outbox.save_result(target, NotificationDigest(notification), result, fence=None)
         self.principal.audit(detail=result.error or "sent")

@@ -7,6 +7,9 @@ nothing is copied.
 
 Nodes cannot share one folder: PyTorch's temporary names and locks are made for one machine, and its
 linker writes in place.
+
+A file's *stamp* is its inode, size and mtime. A node's *position* is its place among the active
+nodes, and each position has its own archive in storage.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ class CompiledKernels:
         """Copy the cache to storage whenever it has changed and come to rest."""
         took_s = 0.0
         while not self._closed:
+            # After a slow copy, pause longer, so that copying takes only a small share of the time.
             await asyncio.sleep(max(SCAN_S, PAUSE_FACTOR * took_s))
             began = time.monotonic()
             try:
@@ -93,12 +97,14 @@ class CompiledKernels:
         tmp = self._context.tmp
         cached_files = kernel_cache.scan_kernel_cache(tmp)
         self._stamps_at_last_scan = {}
-        # PyTorch would load what a killed compiler has left, and fail at every start.
+        # PyTorch would load what a killed compiler has left, and fail at every start. So native
+        # code stays only if we have seen it finished, and it has not changed since.
         for path, info in cached_files.items():
             is_finished = self._finished_files.get(path) == file_stamp(info)
             if path.endswith(kernel_cache.NATIVE) and not is_finished:
                 folder, name = locate_file(LocalFolder(tmp, tmp), path)
                 folder.remove(name)
+        # Without reports, this agent has not launched any ranks yet.
         is_new_node = not cached_files and not self._ranks.reports()
         if is_new_node:
             self._fetch_archive()
@@ -119,6 +125,7 @@ class CompiledKernels:
                 error,
             )
         else:
+            # An archive holds only finished files, so the next restart need not remove these.
             self._finished_files = {
                 path: file_stamp(info) for path, info in kernel_cache.scan_kernel_cache(tmp).items()
             }
@@ -127,7 +134,7 @@ class CompiledKernels:
         """Store an archive of the cache, if it has changed and all its files are finished.
 
         A file is finished if it has not changed since the last scan, no process has it open for
-        writing, and no rank has died.
+        writing, and no rank has died. We first update ``_finished_files``, then store the archive.
         """
         ranks = self._ranks
         generation = self._ranks.generation
@@ -142,7 +149,8 @@ class CompiledKernels:
         may_be_finished_now = unchanged.items() - self._finished_files.items()
         if may_be_finished_now:
             open_inodes = inodes_being_written(list_group_processes(self._context.spec.job_id))
-            # A killed writer has closed its file too.
+            # A killed writer has closed its file too, without finishing it. So check that the ranks
+            # are still alive after we have listed the open files.
             if not self._are_all_ranks_running() or ranks.generation != generation:
                 return
             # A rank may be dying although its launcher has not reported that yet.
@@ -153,6 +161,7 @@ class CompiledKernels:
                 for path, stamp in unchanged.items()
                 if cached_files[path].st_ino not in open_inodes
             }
+        # The archive leaves out what is of no use on another node, such as locks.
         portable = {
             path: stamp
             for path, stamp in self._stamps_at_last_scan.items()

@@ -79,10 +79,12 @@ class FolderWatch:
         """
         make_private(self._context.shm.parent)
         make_private(self._tmp_root)
+        # With an object store, the job's working directory is among the temporary files too.
         if not self._context.storage.is_local:
             make_private(self._context.home.parent)
         inputs = self._context.spec.inputs
         has_remote_input = any(local_path(job_input.url) is None for job_input in inputs)
+        # LINKS holds the links to this node's copies of such inputs.
         if has_remote_input:
             make_private(user_folder(LINKS))
 
@@ -109,25 +111,31 @@ class FolderWatch:
         if (
             self._context.shm in removed
             or lacks_files
+            # A rank creates this file when it finds that its snapshots were removed.
             or os.path.lexists(self._shm_files.slots_replaced())
         ):
             return self._context.shm
         return self._context.tmp if self._context.tmp in removed else None
 
     async def finish_repair(self, folder: Path) -> None:
-        """Reconnect the ranks to the new folders, and report it."""
+        """Reconnect the ranks to the new folders, and tell the user that ``folder`` was cleaned.
+
+        Usually the ranks go on. If they run in a container that cannot see the new folder, we kill
+        the launcher, so that they restart in a new container.
+        """
         ranks = self._ranks
         # A container still sees the removed folder that it has mounted, and not the new one.
         has_lost_mount = (
             self._context.spec.in_container
             and self._context.shm.parent in self._held_folders.list_removed()
         )
-        # Ranks that report no steps can go on without it.
+        # Only running ranks that report no steps can go on without the folder in shared memory.
         must_restart = has_lost_mount and (
             not ranks.living or any(report.reports_steps for report in ranks.reports())
         )
-        self.hold()
+        self.hold()  # only now, because it forgets which folders were removed
         ranks.link_status_pages()
+        # Remove the ranks' notice of the cleaning, so that it does not start another repair.
         with contextlib.suppress(OSError):
             self._shm_files.slots_replaced().unlink()
         is_new_cleaning = time.monotonic() - self._reported_at > ONE_CLEANING_S

@@ -3,6 +3,20 @@ outputs. With an object store, it also copies logs and the script's own files.
 
 Storage may hang, so all work runs in threads. We stop waiting for work that makes no progress, and
 report that.
+
+A script may save its own checkpoints, which ``restart.resume`` describes. The first node chooses
+the one to resume from, and *watches* the later saves. A restarted script may also overwrite its
+earlier files, so the *guard* copies those beforehand. ``RestartFiles`` holds the watch and the
+guard of one generation.
+
+Each background task has a generation and one of these kinds:
+
+- "prepare": gets the files ready before a launch.
+- "hold", then "guard": makes the guard's copies, then checks whether the script overwrites files.
+- "watch": follows the script's saves.
+- "logs", "files": upload while ranks run.
+- "stop", then "retry": copies the last files after the ranks have ended, and tries again.
+- "share", "store": upload a node's files after a success, and store the job's outputs.
 """
 
 from __future__ import annotations
@@ -125,7 +139,12 @@ class JobFileManager:
         return None
 
     def on_ranks_stopped(self, generation: int) -> None:
-        """Copy the last files and logs of a generation whose ranks have ended."""
+        """Cancel the tasks of a generation that has ended, and start its "stop" task if needed.
+
+        That task uploads the last files and logs to an object store. After a success, it removes
+        our copies of the script's files. It also puts back a *suspect*: a checkpoint that we moved
+        aside because the script kept failing on it.
+        """
         kinds_to_end = ("store", "share", "prepare", "hold", "guard", "watch")
         self._cancel_tasks(
             lambda kind, task_generation: kind in kinds_to_end and task_generation <= generation
@@ -144,6 +163,8 @@ class JobFileManager:
         Return the arguments of ``restart.resume``. Return None if the files are not ready within
         ``wait_s``, or if the work failed. The caller then calls again.
         """
+        # With a shared disk, work is needed only for ``restart.resume``, and to guard the files at
+        # a restart. The first node guards them for all nodes.
         must_guard_files = self._is_first_node and order.generation > 0
         has_work = self._context.spec.restart.resume or must_guard_files
         if self._mirror is None and not has_work:
@@ -163,7 +184,7 @@ class JobFileManager:
 
     async def _prepare(self, order: PrepareFiles) -> tuple[str, ...] | None:
         """Do the work of ``prepare``. Return None if the ranks must not start yet."""
-        # The next generation copies what is left.
+        # Stop retrying the last generation's uploads: the new generation uploads what is left.
         self._cancel_tasks(lambda kind, _generation: kind == "retry")
         if self._mirror is not None and not await self._pull_files(self._mirror, order.generation):
             return None
@@ -171,18 +192,24 @@ class JobFileManager:
         if self._is_first_node and not await self._choose_checkpoint(restart):
             return None
         self._restart_files = restart
+        # With an object store, each node unpacks the code at another time. So the first node
+        # records when the job began. Older files outside the job's folder are not the job's.
         if self._mirror is not None and self._is_first_node:
             await self._try_keeping_copies(restart.mark_start, STALL_S)
         # On a shared disk, the first node guards the files of all nodes.
         guards_files = self._is_first_node or self._mirror is not None
         if order.generation > 0 and guards_files:
             await self._wait_for_copies(restart)
+        # Only the first node has a watch. Other nodes that write to the same checkpoints help it.
         if restart.watch or restart.shares_checkpoints:
             self._start_watching_saves(restart)
         return restart.arguments
 
     def _start_watching_saves(self, restart: RestartFiles) -> None:
-        """Follow the script's saves, or tell the node that does which files we are writing."""
+        """Start the task that follows the script's saves, on the node that has the watch.
+
+        On the other nodes, the task tells that node which files our ranks are writing.
+        """
         generation = restart.order.generation
         check = restart.follow_saves if restart.watch else restart.publish_open_files
         list_open_inodes = partial(self._list_open_inodes, generation)
@@ -190,9 +217,11 @@ class JobFileManager:
         self._start_task_once("watch", generation, check_forever)
 
     async def _wait_for_copies(self, restart: RestartFiles) -> None:
-        """Begin to copy the files that new ranks may overwrite, and wait until they may start.
+        """Begin to copy the files that new ranks may overwrite, and wait until the ranks may start.
 
-        Ranks that restore a state from KeepStep wait only briefly.
+        Ranks that restore a state from KeepStep wait only briefly, so that their recovery stays
+        fast. They wait a little longer if we also have to search places outside the job's folder.
+        All other ranks wait until the copies are done.
         """
         may_start = asyncio.Event()
         copy_files = partial(self._copy_endangered_files, restart, may_start)
@@ -212,6 +241,7 @@ class JobFileManager:
         spec = self._context.spec
         if spec.restart.resume is None:
             return True
+        # KeepStep restores a state, and the script must not load an older checkpoint over it.
         if not restart.order.uses_own_checkpoint:
             await self._try_keeping_copies(
                 partial(restart.skip_checkpoint, spec.restart.resume), STALL_S
@@ -222,7 +252,8 @@ class JobFileManager:
                 partial(restart.choose_checkpoint, spec.restart.resume, self._find_parent_url),
                 PATIENT_STALL_S,
             )
-            # The choice may have put a backup back in place, and the other nodes need it too.
+            # Choosing may have replaced a half-written checkpoint with our backup of it. Upload
+            # that change, because the other nodes must resume from the same checkpoint.
             if self._mirror is not None and len(spec.nodes) > 1:
                 await self._run_until_stalled(
                     partial(self._mirror.push, (self._attempt, restart.order.generation)),
@@ -282,6 +313,7 @@ class JobFileManager:
 
         def work(tick: TickCallback) -> None:
             unfinished = mirror.push((self._attempt, generation), tick)
+            # ``push`` skips files that are still being written. Fail if an output has one.
             for output in list_outputs(self._context.spec, self._home).values():
                 for path, _ in output.files.values():
                     if path in unfinished:
@@ -290,17 +322,22 @@ class JobFileManager:
         return await self._run_outputs_task("share", generation, work)
 
     async def store(self, generation: int) -> OutputsResult:
-        """Store the job's outputs, after every node has done ``share``."""
+        """Store the job's outputs, after every node has done ``share``.
+
+        With an object store, we first download what the other nodes have written to the outputs.
+        """
         spec = self._context.spec
 
         def work(tick: TickCallback) -> None:
             if self._mirror is not None:
                 self._mirror.pull(tick, [f"work/{path}" for path in spec.outputs.values()])
+                # An output may be a link, have links, or lie behind a link that we lack so far. The
+                # target may be anywhere in another node's files, so then we download all of them.
                 if any(
                     output.has_links or not output.files
                     for output in list_outputs(spec, self._home).values()
                 ):
-                    self._mirror.pull(tick, SCRIPT_TOPS)  # a link may lead to another node's files
+                    self._mirror.pull(tick, SCRIPT_TOPS)
             left_out = store_outputs(spec, generation, self._home, tick)
             if left_out:
                 why = (
@@ -375,6 +412,7 @@ class JobFileManager:
             except Exception as error:
                 if outlasts_outage and not await probe.passes():
                     await probe.wait_until_passed()
+                # A bad output is the script's fault, so another try would not help.
                 elif isinstance(error, BadOutputError) or not pauses:
                     raise
                 else:
@@ -392,7 +430,9 @@ class JobFileManager:
         try:
             spec = self._context.spec
             resumes_lost_attempt = spec.inherits and generation == spec.first_generation
-            if resumes_lost_attempt and mirror.is_new:  # that attempt's folders are not here
+            # The job resumes from a lost attempt's snapshots, but no rank has run in our folders.
+            # So the files that the attempt did not upload are gone, and we warn the user.
+            if resumes_lost_attempt and mirror.is_new:
                 self._report(FILES_LOST, EventReason.WORK_SKIPPED)
             await self._run_until_stalled(
                 partial(mirror.begin, (self._attempt, generation)),
@@ -418,8 +458,10 @@ class JobFileManager:
             await self._try_keeping_copies(restart.finish, STALL_S)
         if self._mirror is None:
             return
-        # Without reports, an earlier agent ran the ranks, and the mirror knows their generation.
+        # Each upload records the generation that wrote the file. If we have no reports of ranks, an
+        # earlier agent ran them. With None, the mirror then uses the generation that it remembers.
         written_by = (self._attempt, self._ranks.generation) if self._ranks.reports() else None
+        # ``killed`` marks the files as possibly half-written.
         push = partial(self._mirror.push, written_by, killed=not self._ranks.all_succeeded)
         successes = await asyncio.gather(
             self._try_upload("files", push, STALL_S),
@@ -462,11 +504,14 @@ class JobFileManager:
         """
         ranks = self._ranks
         inodes = inodes_being_written(list_group_processes(self._context.spec.job_id))
+        # These ranks must be alive. ``exit_code`` is None while a rank runs, and after a signal.
+        # Serving ranks, such as parameter servers, do not count.
         expected_pids = {
             report.pid for report in ranks.reports() if report.exit_code != 0 and not report.serves
         }
         if ranks.generation != generation:
             return None
+        # List the processes again, because a rank may have died while we read the open files.
         living_pids = set(list_group_processes(self._context.spec.job_id))
         return inodes if expected_pids <= living_pids else None
 
@@ -497,8 +542,9 @@ class JobFileManager:
     ) -> None:
         """Run ``work`` in a thread, and wait for it.
 
-        Raises TimeoutError after ``stall_s`` without progress. The progress of any work counts,
-        because one may wait for another.
+        Raises TimeoutError after ``stall_s`` without progress. The progress of other work counts
+        too, because this work may be waiting for it. We cannot stop a thread, so once we no longer
+        wait, its next ``tick`` raises.
         """
         abandoned = False
         started = time.monotonic()
@@ -509,6 +555,7 @@ class JobFileManager:
             self._progress_at = time.monotonic()
 
         def work_if_mounted() -> None:
+            # If the shared disk is not mounted, we would write into its empty mount point.
             if self._mirror is None:
                 self._context.storage.require_mounted()
             work(tick)

@@ -1,6 +1,11 @@
 """What an agent does with the script's own files around one generation.
 
-It chooses the checkpoint that the script resumes from, and guards its files against overwrites.
+It chooses the checkpoint that the script resumes from, among the files and folders that match the
+pattern ``restart.resume.when``. The *watch* then follows the script's later saves. The *guard*
+copies the job's files before the restart, in case the script overwrites them.
+
+Files have the names of ``ScriptFiles``: a path in the job's folder, or ``outside/`` and an absolute
+path. The callback ``tick`` reports progress, and raises once the work has been given up.
 """
 
 from __future__ import annotations
@@ -101,6 +106,7 @@ class RestartFiles:
         # A retry begins with the newest checkpoint of the job that it retries, its parent.
         if not checkpoints.record.has_started and (parent_url := find_parent_url()):
             self._inherit_checkpoint(checkpoints, parent_url, tick)
+        # ``rejected`` identifies a checkpoint on which the script has failed.
         choice = checkpoints.prepare(self.order.generation, self.order.rejected, tick)
         self._start_watch(checkpoints, choice)
         if choice.checkpoint is None:
@@ -109,6 +115,7 @@ class RestartFiles:
                 f"{resume.when}"
             )
         else:
+            # This is the name without its numbers, which the script's later checkpoints share.
             self._resumed_series = name_series(choice.checkpoint.name)
             self.arguments = tuple(
                 word.replace("{newest}", checkpoints.format_path(choice.checkpoint))
@@ -118,7 +125,7 @@ class RestartFiles:
                 f"starts from the script's checkpoint {choice.checkpoint.path}, "
                 f"with {shlex.join(self.arguments) or 'the same command'}"
             )
-            if self.order.has_state:
+            if self.order.has_state:  # the ranks also restore a state from KeepStep
                 text += (
                     ". A training with snapshots gets its state from KeepStep, "
                     "so don't load that checkpoint after `run.restore`"
@@ -131,7 +138,8 @@ class RestartFiles:
         We still follow the script's saves, in case a later training has no snapshots.
         """
         checkpoints = ScriptCheckpoints(self._files, resume.when, self._report)
-        # Or a later start of a retry would fetch its parent's older checkpoint.
+        # Record that this job has started. Otherwise, if it is a retry, a later restart would fetch
+        # the older checkpoint of the job that it retries.
         checkpoints.save(replace(checkpoints.record, has_started=True))
         self._start_watch(checkpoints, ResumeChoice())
         text = (
@@ -178,6 +186,7 @@ class RestartFiles:
             mirror = FileMirror(
                 Path(folder), url, lambda text: self._report(text, EventReason.RECORD_INCOMPLETE)
             )
+            # BACKUP has our last whole copy of that job's checkpoint, in case the newest is torn.
             mirror.pull(tick, [BACKUP, *_find_stored_matches(url, when)])
             yield Path(folder)
 
@@ -186,7 +195,9 @@ class RestartFiles:
     ) -> None:
         """Copy the files that this generation may overwrite.
 
-        Ranks that have a state from KeepStep need not wait for large ones.
+        Ranks that restore a state from KeepStep need not wait for large copies. Before such a copy,
+        we let the ranks start, and pause until they train again, at most RECOVERY_S in all. Then
+        our copies do not take the disk and the CPU from the recovery.
         """
         deadline = time.monotonic() + RECOVERY_S
 
@@ -196,6 +207,8 @@ class RestartFiles:
                 tick()
                 time.sleep(0.05)
 
+        # Outside the job's folder, we guard the paths that its command and its variables name, and
+        # the checkpoints that its script has saved there.
         outside_places = find_named_places(
             self._files, (*self._spec.command, *self._environment.job_variables.values())
         )
@@ -208,6 +221,7 @@ class RestartFiles:
         self.may_write_outside = bool(outside_places)
         before_slow_copy = yield_to_recovery if self.order.has_state else lambda: None
         self.guard.hold_copies(outside_places, tick, before_slow_copy)
+        # The first node tells the user which places are guarded.
         if self._context.index == self._spec.active_indexes[0]:
             self._report(self.guard.describe_reach(), EventReason.RESTORING)
 
@@ -221,6 +235,8 @@ class RestartFiles:
         It is if the script has resumed, and then replaced its checkpoint or deleted a numbered
         file.
         """
+        # The step from which each rank went on: the one that KeepStep restored, or else the one
+        # that the script loaded itself. None if it is unknown.
         start_steps = [
             rank.loaded_step if rank.restored is None else rank.restored
             for rank in self._ranks.reports()
@@ -229,6 +245,7 @@ class RestartFiles:
         has_resumed = any(start_steps) or self._resumed_series
         if has_started_over or not has_resumed:
             return False
+        # Apart from its numbers, the name is that of the resumed checkpoint, or of a file in it.
         if self._resumed_series and is_below(name_series(name), self._resumed_series):
             return True
         # Digits in the name of the guarded folder itself do not count.
@@ -264,6 +281,7 @@ class RestartFiles:
         if open_files is None:
             return
         # Checkpoints lie below the part of the pattern that comes before its first wildcard.
+        # Relative patterns start in work/. SAVED_PREFIX stands for saved/, which lies beside it.
         pattern = Path(self._spec.restart.resume.when.replace(SAVED_PREFIX, "../saved/"))
         fixed_parts = takewhile(lambda part: not glob.has_magic(part), pattern.parts)
         top = self._files.resolve(Path(self._files.home, "work", *fixed_parts)) or OUTSIDE
@@ -279,9 +297,13 @@ class RestartFiles:
     def finish(self, tick: TickCallback) -> None:
         """After the ranks have ended, keep the copies of the files that they have overwritten.
 
-        If the script has run to its end, remove all other copies. Otherwise, put a suspect
-        checkpoint back, unless the script has made progress without it.
+        If the ranks were interrupted, a restart may follow, so the guard's other copies stay. We
+        also put back the *suspect*, a checkpoint that we moved aside because the script kept
+        failing on it. If the script has made a step without the suspect, it stays where it is.
+
+        If the script has run to its end, remove all other copies, and the backup of its checkpoint.
         """
+        # A rank that we asked to stop may exit with code 0, although it has not finished.
         was_interrupted = not self._ranks.all_succeeded or any(
             rank.signaled_by_us for rank in self._ranks.reports()
         )
@@ -290,7 +312,7 @@ class RestartFiles:
             if self.watch and self.has_suspect:
                 with self._watch_lock:
                     if self._has_stepped:
-                        self.watch.note_progress()
+                        self.watch.note_progress()  # this drops the suspect from the record
                     self.watch.checkpoints.return_suspect(tick)
             return
         self.guard.release(tick)
@@ -312,6 +334,7 @@ def _find_stored_matches(url: str, when: str) -> list[str]:
     for path in sorted(versions, key=lambda path: versions[path].age_key, reverse=True):
         version = versions[path]
         match = _find_outermost_match(PurePosixPath(path), pattern)
+        # The mirror records a deletion as a version with neither content nor a link's target.
         is_deleted = not (version.data or version.link)
         if match and not is_deleted and len(matches) < PARENT_CHECKPOINTS:
             matches[match] = None

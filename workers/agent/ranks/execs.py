@@ -4,6 +4,9 @@
 - It ends, with all that it has started, if its client is silent for ``LEASE_S``.
 - Calls for input and output can be repeated. Output is read only on request, so a slow client slows
   the command and fills no memory.
+
+We start a *parent* process in the job's runtime, which runs the command as its child. Over a
+socket, the parent gets our orders, and sends back the exit code.
 """
 
 from __future__ import annotations
@@ -132,6 +135,7 @@ class _ExecSession:
         self._ended = False
         self._exit_code: int | None = None
         self._has_terminal = order.terminal is not None
+        # A message for the user, if the parent ends without sending an exit code.
         self._why_cut_short = b""
         masker_class = EchoStreamMasker if order.terminal else StreamMasker
         if order.terminal:
@@ -153,6 +157,8 @@ class _ExecSession:
             for fd in (*our_fds, self._parent_socket.fileno()):
                 os.set_blocking(fd, False)
             self._outputs = [(file, masker_class(mask)) for file in outputs]
+            # The order waits in the socket, with the command's stdin, stdout and stderr, until the
+            # parent has started.
             start = StartExec(list(order.command), str(launcher.cwd), env)
             socket.send_fds(self._parent_socket, [encode_message(start)], their_fds)
             _start_parent(launcher, their_link, stderr_fd=their_fds[2])
@@ -173,7 +179,11 @@ class _ExecSession:
         return self._accepted_bytes
 
     async def _write_stdin(self, client_input: ExecInput) -> None:
-        """Write as much as the command takes now. A repeated call skips what it already has."""
+        """Write as much as the command takes now.
+
+        ``offset`` says where the data begins within all input. So a repeated call can skip the
+        bytes that the command already has.
+        """
         if client_input.offset > self._accepted_bytes:
             raise ValueError(
                 f"offset: is {client_input.offset}, "
@@ -184,18 +194,23 @@ class _ExecSession:
             try:
                 await _wait_until_ready([self._stdin.fileno()], write=True)
                 self._accepted_bytes += self._stdin.write(new_data) or 0
-            except (OSError, ValueError):  # the command reads no more
+            except (OSError, ValueError):  # the command has closed its input, so drop the data
                 self._accepted_bytes += len(new_data)
         has_accepted_all = self._accepted_bytes >= client_input.offset + len(client_input.data)
         if client_input.close and has_accepted_all:
             self._stdin.close()
 
     async def read(self, number: int) -> ExecOutput:
-        """Return the piece of output with this ``number``: the next one, or the last one again."""
+        """Return the piece of output with this ``number``: the next one, or the last one again.
+
+        A client asks for the last one again if our answer got lost. The piece with the exit code
+        is the final one. Raises ValueError for any other number, and after ``end``.
+        """
         async with self._read_lock:
             wants_next = number == self._last_output.number + 1
             if wants_next and self._last_output.exit_code is None:
                 if self._exit_code is None and not self._ended:
+                    # Wait for output, or for the exit code from the parent.
                     open_fds = [file.fileno() for file, _ in self._outputs if not file.closed]
                     await _wait_until_ready([self._parent_socket.fileno(), *open_fds])
                 if self._ended:
@@ -211,7 +226,8 @@ class _ExecSession:
 
     def _collect_output(self, number: int) -> ExecOutput:
         """Return the output that is available, with the exit code once it is complete."""
-        self._check_exit()  # first: after the exit, empty streams prove that the output is complete
+        # Check the exit first. If the streams are empty after it, the output is complete.
+        self._check_exit()
         chunks = [_read_available(file) for file, _ in self._outputs]
         # With a terminal, there is only one stream, so ``stderr`` is an empty list.
         if self._exit_code is None or any(chunks):
@@ -219,6 +235,7 @@ class _ExecSession:
                 masker.feed(chunk) for chunk, (_, masker) in zip(chunks, self._outputs, strict=True)
             )
             return ExecOutput(number, stdout, b"".join(stderr))
+        # The maskers still hold back bytes that could have been the start of a secret.
         stdout, *stderr = (masker.end() for _, masker in self._outputs)
         return ExecOutput(number, stdout, b"".join(stderr) + self._why_cut_short, self._exit_code)
 

@@ -3,6 +3,8 @@
 The driver may need longer than their processes. We compare the memory that no running process owns
 with the same number before the first launch. So a desktop or a command of ``keepstep exec`` delays
 nothing, and the rule still works in a container, where the driver's pids are not ours.
+
+That first number is a GPU's *baseline*. Unowned memory above the baseline is a *leak*.
 """
 
 from __future__ import annotations
@@ -123,6 +125,7 @@ class GpuMemoryGate:
         """
         if self._vendor is None:
             return True
+        # A running check serves any generation. A finished one counts only for its own.
         if self._wait_task is None or (
             self._wait_task.done() and generation != self._awaited_generation
         ):
@@ -141,14 +144,16 @@ class GpuMemoryGate:
         self._closed.set()
 
     def _await_release(self, vendor: GpuVendor, has_trained: bool) -> None:
-        """Wait at most RELEASE_S for the memory of ended ranks. Raises GpuOccupied.
+        """Wait at most RELEASE_S until the GPUs have no leak. Raises GpuOccupied.
 
-        The job may fit beside what is left, so it gets one try. If it then finishes no step, the
-        node is to blame. ``has_trained`` says whether the last ranks did.
+        If a leak stays, the job may still fit beside it. So we tolerate the leak for one start, and
+        warn the user. At the next restart, ``has_trained`` says whether those ranks made a step.
+        If they did, the leak is harmless, and becomes part of the baseline. If they did not and the
+        leak is still there, the node is to blame.
         """
         deadline = time.monotonic() + RELEASE_S
         failed_beside_leak = bool(self._tolerated_bytes) and not has_trained
-        if has_trained:  # it fits, so don't wait for the same memory again
+        if has_trained:  # the job fits, so don't wait for the same memory again
             self._baseline_bytes |= self._tolerated_bytes
         with closing(self._probe):
             while True:

@@ -44,14 +44,17 @@ class JobEnvironment:
     def use_secrets(self, secrets: Secrets) -> None:
         """Give these secrets to the ranks that start from now on. Earlier values stay masked."""
         spec = self._context.spec
+        # A secret could be named CUDA_VISIBLE_DEVICES, and must not select another job's GPUs.
         confined = confine_variables(secrets.values, spec.resources.gpus_per_node, os.environ)
         self.secrets = Secrets(confined)
+        # Also mask the values in the job's plain ``env`` that look like secrets.
         expanded = expand_for_rank(spec.env, self._node_variables, self.secrets.values).values
         exposed_values = [expanded[name] for name in find_secrets(expanded)]
         self._context.mask.add(self.secrets.values.values(), exposed_values)
 
     def prepare_launcher(self, runtime: PreparedRuntime, cwd: Path) -> dict[str, str]:
         """Expand the job's ``env`` for a new launcher, and return all its variables."""
+        # References such as $PATH in ``env`` mean what a launcher would see without ``env``.
         without_job = self._build_launcher_variables({}, runtime, cwd)
         self._node_variables = runtime.variables_inside(without_job) | {"PWD": str(cwd)}
         self.job_variables = VariableExpansion(self._context.spec.env, self._node_variables).values
@@ -79,17 +82,24 @@ class JobEnvironment:
     def prepare_rank(
         self, rank: int, order: LaunchOrder, cwd: Path, staged: str | None
     ) -> StartRank:
-        """Record a rank's variables, and return the message that starts it with them."""
+        """Record a rank's variables, and return the message that starts it with them.
+
+        They are the ones that it gets in addition to the launcher's. ``staged`` names the
+        checkpoint in shared memory that it restores, if any.
+        """
         spec = replace(self._context.spec, env=self.job_variables)
         position, local_rank = divmod(rank, spec.resources.processes_per_node)
         shm = str(self._context.shm)
         saved = str(saved_folder(cwd))
         env = dict(self.secrets.values)
         env |= rank_environment(spec, position, local_rank, order, shm, saved, staged)
+        # The job's ``env`` may refer to secrets or to the rank's variables, which the launcher
+        # lacks.
         overrides = self._expand_overrides(rank, env)
         env |= overrides
         self.rank_variables[rank] = env
         secret_names = list(self.secrets.values)
+        # These are plain variables that look like secrets.
         exposed_names = find_secrets(spec.env | overrides)
         return StartRank(
             rank,
@@ -98,11 +108,17 @@ class JobEnvironment:
             secret_names,
             exposed_names,
             arguments=list(order.arguments),
-            cold=bool(overrides),  # a fork would have imported its libraries with other values
+            # With overrides, the rank needs a new interpreter. A fork of the launcher would have
+            # imported its libraries with other values.
+            cold=bool(overrides),
         )
 
     def _expand_overrides(self, rank: int, rank_variables: dict[str, str]) -> dict[str, str]:
-        """Return the part of the job's ``env`` that differs between this rank and the launcher."""
+        """Return the part of the job's ``env`` that differs between this rank and the launcher.
+
+        It differs where it refers to a secret or to a variable of the rank. Tell the user about
+        references that cannot be expanded, and about the slower start.
+        """
         spec = self._context.spec
         expansion = expand_for_rank(spec.env, self._node_variables, rank_variables)
         overrides = {
@@ -118,6 +134,7 @@ class JobEnvironment:
                 "starts a new interpreter; to start faster, read that in your script instead"
             )
             self._note_once(rank, EventReason.COLD_START, text)
+        # The job may choose only among its own GPUs.
         return confine_variables(overrides, spec.resources.gpus_per_node, os.environ)
 
     def _note_once(self, rank: int, reason: EventReason, text: str) -> None:

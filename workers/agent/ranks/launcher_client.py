@@ -1,4 +1,9 @@
-"""Starts a node's launcher, gives it orders, and tracks whether it can start ranks."""
+"""Starts a node's launcher, gives it orders, and tracks whether it can start ranks.
+
+The launcher is an interpreter that has imported the framework, and forks the ranks. It also runs
+their rendezvous stores. A *cold* start of a rank needs a new interpreter instead of a fork. The
+launcher itself is usually a fork of the node's *warm* launcher, which outlives jobs.
+"""
 
 from __future__ import annotations
 
@@ -122,7 +127,7 @@ class LauncherClient:
             gpus_per_node=spec.resources.gpus_per_node,
         )
         variables = self._environment.prepare_launcher(self.runtime, cwd)
-        # After a launcher has exited early, start the next one from scratch.
+        # If the last launcher exited before it was ready, start this one in a new interpreter.
         warm = None if self._early_exits else self._warm_launcher
         self._link.start(self.runtime, config, variables, warm, spec.project or spec.job_id)
         self.cwd = cwd
@@ -174,6 +179,7 @@ class LauncherClient:
 
         Raises TimeoutError if the launcher does not answer, and CancelledError if it exits.
         """
+        # A repeated call waits for the answer to the same order.
         if generation not in self._pending_kills:
             self._pending_kills[generation] = asyncio.get_running_loop().create_future()
             self._link.send(messages.Kill(generation))
@@ -211,9 +217,11 @@ class LauncherClient:
         spec = self._context.spec
         self.ready = report.problem is None
         self.problem = report.problem
-        # If the job's own runtime fails before it has ever worked, it lacks the framework.
+        # If the launcher fails in a runtime that the job has brought, and no generation has run in
+        # it yet, that runtime lacks the framework. Then the job is at fault, and not the node.
         has_untried_runtime = spec.runtime is not None and spec.first_generation == 0
         self.job_is_at_fault = report.bad_command or (has_untried_runtime and not self.ready)
+        # This says why each rank needs a new interpreter. It is None if ranks can be forked.
         why_cold = report.cold
         if self._warm_launcher is not None and not self._runs_python:
             why_cold = "the command does not run a script with the runtime's own `python`"
@@ -227,11 +235,13 @@ class LauncherClient:
         is_first = self._context.index == 0
         texts = []
         if is_first:
+            # These are the libraries that the launcher could not import in advance.
             for library, reason in report.left_to_ranks.items():
                 texts.append(f"each start of the ranks has to import {library} again: {reason}")
         if self.ready and self._link.why_not_warm is not None:
             effect = f"a node had to import {self._context.spec.framework} for this job"
             texts.append(f"{effect}, which takes seconds: {self._link.why_not_warm}")
+        # Don't repeat it if ranks already started cold under the previous launcher.
         if is_first and why_cold is not None and not self._starts_ranks_cold:
             effect = "each start of the ranks has to repeat the script's imports"
             texts.append(f"{effect}, because they need a new interpreter: {why_cold}")
@@ -270,7 +280,7 @@ class LauncherClient:
         error = self._take_error()
         self._failed_stores += 1
         if self._listener and self._listener.living:
-            return  # only their restart needs that store
+            return  # the store was for the next generation, so the running ranks can go on
         if self._failed_stores >= MAX_EARLY_EXITS or (error and error.is_internal):
             self._give_up_with_error("its rendezvous store exited at its start", error)
 

@@ -3,6 +3,9 @@
 We start them through the launcher, watch their status pages, and report them to the coordinator.
 Only one generation runs at a time. Before we signal a rank, we mark its report as ours. ``stop``
 returns only when no process of any rank is left.
+
+``number`` is always a rank's number in the job. A *serving* rank, such as a parameter server, works
+for the training ranks, and has no steps. A *drill* is a real fault that a user injects on purpose.
 """
 
 from __future__ import annotations
@@ -100,6 +103,8 @@ class RankProcesses:
         """
         context = self._context
         position = context.spec.positions[context.index]
+        # New ranks report the step times of the last generation until they have enough of their
+        # own.
         recent_times = {number: rank.window.recent for number, rank in self._ranks.items()}
         self.generation = order.generation
         self.order = order
@@ -110,6 +115,7 @@ class RankProcesses:
 
         self._launcher.expect_ranks()
         context.notes.mark_launch()
+        # This file asks each rank to save its own replica. Only the new order decides about that.
         context.shm_files.separate_replicas().unlink(missing_ok=True)
         if order.restore.separates_replicas:
             self.separate_replicas()
@@ -138,9 +144,11 @@ class RankProcesses:
         """
         context = self._context
         files = context.shm_files
+        # Remove what the rank's previous process has reported, or it would count for the new one.
         for path_for_rank in (files.error, files.status_page, files.protection, files.first_update):
             path_for_rank(number).unlink(missing_ok=True)
         report = replace(self._make_first_report(number, order.generation), **report_fields)
+        # This keeps the lines of output with which a library may end the rank.
         last_words = FatalLineBuffer(has_gpus=bool(context.spec.resources.gpus_per_node))
         window = StepTimeWindow(report.recent_times)
         folders = self._list_written_folders()
@@ -151,7 +159,7 @@ class RankProcesses:
         try:
             self._launcher.start_rank(start, log_fd)
         finally:
-            os.close(log_fd)
+            os.close(log_fd)  # the launcher gets its own copy of the pipe
 
     def _make_first_report(self, number: int, generation: int) -> RankReport:
         """Return the report of a rank that is being launched, and has no process yet."""
@@ -186,6 +194,7 @@ class RankProcesses:
 
     async def stop(self, generation: int) -> list[int]:
         """Kill every process of every rank. Return the pids that are stuck in the kernel."""
+        # Mark the ranks first, so that their exits do not count as failures.
         for rank in self._ranks.values():
             if rank.report.ended_at is None:
                 rank.report = replace(rank.report, signaled_by_us=True)
@@ -193,11 +202,13 @@ class RankProcesses:
             return []  # a launcher that is still importing would take seconds to answer
         try:
             stuck = await self._launcher.kill_ranks(generation)
-        except TimeoutError:
+        except TimeoutError:  # the launcher hangs, so kill it, and its ranks with it
             return await self._launcher.kill()
         except asyncio.CancelledError:  # the launcher exited, and its ranks with it
             return []
-        if not stuck:  # all exits are reported by now, except those of a launch that failed halfway
+        # The launcher has reported all exits by now. If a launch failed halfway, some ranks never
+        # got a process, so we record their end ourselves.
+        if not stuck:
             for rank in self._ranks.values():
                 if rank.report.ended_at is None:
                     self._record_kill(rank.report)
@@ -226,7 +237,7 @@ class RankProcesses:
         rank = self._ranks.get(number)
         if rank is not None and rank.report.generation == generation:
             rank.report = replace(rank.report, pid=pid)
-            self._restart_if_store_is_gone()
+            self._restart_if_store_is_gone()  # the store may have exited before this rank had a pid
             self._context.notify_change()
 
     def on_exited(self, number: int, pid: int, at: float, code: int) -> None:
@@ -238,8 +249,9 @@ class RankProcesses:
         # The rank failed on its own. Probe the storage, because an outage may be the cause.
         if code > 0 and not rank.report.signaled_by_us:
             self._context.storage.writing.start(for_verdict=True)
-        self._read_notes()  # status pages are read only while ranks run
-        remove_cgroup(self._drill_cgroup)
+        # Collect the rank's last notes now, because we poll for notes only while ranks run.
+        self._read_notes()
+        remove_cgroup(self._drill_cgroup)  # an out-of-memory drill may have left one
         self._context.notify_change()
 
     def on_store_ended(self) -> None:
@@ -257,9 +269,10 @@ class RankProcesses:
         self.on_exited(report.rank, report.pid or 0, time.time(), -signal.SIGKILL)
 
     def _restart_if_store_is_gone(self) -> None:
-        """Kill one rank if the store exits before all ranks have joined, so that all restart.
+        """Kill one rank if the rendezvous store has exited before that rank's first step.
 
-        Otherwise they would wait for ``start_s``.
+        The coordinator then restarts all ranks. Otherwise they would wait for the store until the
+        job's ``timeouts.start_s``.
         """
         if not self._uses_own_store or self.generation in self._launcher.stores:
             return
@@ -297,6 +310,8 @@ class RankProcesses:
         rank.report = replace(previous, drill=fault)  # set before the rank's end can be reported
         runs_python = self._launcher.runs_script_in_fork
         limits_silence = self._context.spec.timeouts.silence_s is not None
+        # KeepStep notices a hang only if it sees the rank's steps, or if the job limits its
+        # silence. ``counted`` means that KeepStep counts the steps of a script that reports none.
         hang_is_detected = previous.reports_steps or previous.counted or limits_silence
         try:
             description, cgroup = inject_fault(
@@ -346,6 +361,7 @@ class RankProcesses:
     def metrics(self) -> dict[str, float]:
         """Return the newest metrics of the job's last and first rank, if they run here."""
         metrics: dict[str, float] = {}
+        # In a pipeline, only the last rank knows the loss. If both report a name, rank 0 wins.
         for number in (self._context.spec.world_size - 1, 0):
             rank = self._ranks.get(number)
             if rank is not None and rank.status_page is not None:
@@ -414,6 +430,7 @@ class RankProcesses:
                 continue
             read(rank)
             if rank.report.pid is not None:
+                # Output and use of the CPU can also show that a rank is alive.
                 rank.liveness.sample(
                     rank.report.pid, self._log_pump.progress(number), limits_silence
                 )
@@ -424,7 +441,10 @@ class RankProcesses:
         return [(urgent_fields(rank.report), rank.verdict) for rank in self._ranks.values()]
 
     def _read_notes(self) -> bool:
-        """Collect the notes of the ranks. Returns whether there are new ones."""
+        """Collect the notes that ranks leave in shared memory, which become events of the job.
+
+        Returns whether there are new ones. Also add a note for each invalid status page.
+        """
         new_notes = read_notes(self._context.shm, self._reported_notes)
         self._reported_notes |= new_notes.keys()
         for number, reason, text in new_notes.values():

@@ -41,7 +41,7 @@ class ProfileCollector:
         self._busy_ranks: set[int] = set()
 
     async def accept(self, profile: Profile) -> None:
-        """Record the request.
+        """Reserve the rank, and write the profile's record to storage, where the user follows it.
 
         ``take`` must follow. Raises ValueError if the rank cannot be profiled now.
         """
@@ -62,7 +62,10 @@ class ProfileCollector:
             raise ValueError(self._context.mask.text(_explain_store_failure(error))) from None
 
     async def take(self, profile: Profile) -> None:
-        """Get the trace, store it, and remove it from this node."""
+        """Get the trace, store it, and remove it from this node.
+
+        Whether that works or not, write the outcome to the profile's record in storage.
+        """
         folder = self._context.tmp / f"trace-{profile.id}"
         link = self._context.shm_files.trace(profile.rank)
         try:
@@ -80,7 +83,7 @@ class ProfileCollector:
             self._busy_ranks.discard(profile.rank)
             link.unlink(missing_ok=True)
             await run_in_thread(lambda: shutil.rmtree(folder, ignore_errors=True))
-        while True:  # a user is waiting for the outcome
+        while True:  # retry without a limit, because a user is waiting for the outcome
             try:
                 return await run_in_thread(self._write_record, profile)
             except Exception as error:
@@ -109,6 +112,8 @@ class ProfileCollector:
     def _store(self, profile: Profile, folder: Path) -> Profile:
         """Upload the trace that a rank has left in ``folder``, and return the updated profile."""
         steps, problem = read_rank_json(folder / RESULT, tuple[int | None, str | None])
+        # A suffix is that of the stored file. If it ends with ".gz", the profiler has written the
+        # file without it, and we compress the file during the upload.
         traces = [
             (path, suffix)
             for suffix in SUFFIXES

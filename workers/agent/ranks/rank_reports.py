@@ -1,4 +1,8 @@
-"""Update rank reports from status pages. PURE."""
+"""Update rank reports from status pages. PURE.
+
+A status page is a small file in shared memory where a rank shows its steps. If a script reports no
+steps, KeepStep *counts* its optimizer's updates instead, and shows those on a second page.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +40,7 @@ class StepTimeWindow:
         # Keep the previous generation's times until this one has made enough steps.
         if self.recent is not None and totals.steps < ENOUGH_STEPS <= self.recent.steps:
             return self
+        # Once the steps since ``next_start`` fill a window by themselves, drop the older ones.
         next_window = _subtract_times(self.next_start, totals)
         in_steps_s = next_window.seconds - next_window.between_steps
         if in_steps_s >= WINDOW_S and next_window.steps >= ENOUGH_STEPS:
@@ -58,6 +63,7 @@ def apply_status_page(report: RankReport, status_page: StatusView, await_step: i
     """
     new_step_times = [at for step, at in status_page.steps if step >= await_step]
     state = report.state
+    # A rank counts as running from its first step on. A serving rank has none, only its phase.
     if state == RankState.LAUNCHED and (status_page.step or status_page.phase is RankPhase.SERVE):
         state = RankState.RUNNING
     return replace(
@@ -94,6 +100,7 @@ def apply_counted_steps(report: RankReport, counted: StatusView, await_step: int
     ``await_step``: the first step that no earlier generation has finished. If the script loaded no
     step, its count starts over, so its first step already counts as new.
     """
+    # The step that the script has loaded from its own checkpoint, if any.
     loaded_step = counted.restored if counted.restored_at else None
     new_step_at = report.new_step_at
     if not new_step_at:

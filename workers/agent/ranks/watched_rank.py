@@ -1,4 +1,10 @@
-"""One rank process as its agent sees it."""
+"""One rank process as its agent sees it.
+
+A change is *urgent* if the coordinator must learn it at once, such as a failure or a first step.
+Later steps are *routine*. A full reading of a rank is expensive, so we first compare its *outline*,
+a cheap summary that changes whenever something urgent does. A rank's *verdict* says whether it has
+resumed correctly.
+"""
 
 from __future__ import annotations
 
@@ -74,6 +80,7 @@ class WatchedRank:
         if self.status_page is None or may_have_changed or is_due:
             self.read_status_page()
             return
+        # Only the step can differ from the last full reading. Any change counts as a sign of life.
         if self._stepping_page is not None:
             self.liveness.note_report((self._stepping_page.step or None, self._state_besides_step))
         self.liveness.note_batches(self.status_page.batches, self.liveness.thread)
@@ -86,6 +93,7 @@ class WatchedRank:
         """
         report = self.report
         pages = [page for page in (self.status_page, self.counted_page) if page]
+        # After a failure and during a restore, we need details that the outline lacks.
         if report.failed_at or report.phase is RankPhase.RESTORE:
             return None
         if any(page.is_truncated for page in pages):
@@ -94,6 +102,7 @@ class WatchedRank:
         if not report.reports_steps and self.counted_page is None and self._read_counted_steps():
             return None
         try:
+            # The rank writes this file if it has less protection than snapshots.
             protection = read_rank_file(self._protection_file)
         except OSError:
             protection = None
@@ -109,11 +118,16 @@ class WatchedRank:
         return NodeFiles(self.shm).protection(self.report.rank)
 
     def read_status_page(self) -> None:
-        """Update the report from the status page."""
+        """Do a full reading: update the report and the signs of life from the rank's pages.
+
+        The report's steps come from ``status_page``, or from ``counted_page`` if the script has
+        never reported any. ``updates`` has the counted updates even after reported steps, because
+        a job may go on with another training that reports none.
+        """
         report = self.report
-        # First, so that a change during this reading leads to another.
+        # Read the outline first, so that a change during this reading leads to another reading.
         outline = self._read_outline()
-        self._last_outline = None
+        self._last_outline = None  # if this reading fails, the next one must be a full one too
         status_page = self._read_view()
         if status_page is None:
             return
@@ -121,7 +135,7 @@ class WatchedRank:
         self._read_verdict()
         counted = None if status_page.reports_steps else self._read_counted_steps()
         updates = find_updates(status_page, counted)
-        # After a stage with reported steps, updates are not the job's steps.
+        # Once the script has reported a step or a restore, counted updates are not the job's steps.
         if status_page.step or status_page.restored_at:
             counted = None
         # Forget the counted steps of earlier readings once they no longer apply.
@@ -156,6 +170,7 @@ class WatchedRank:
 
     def _read_view(self) -> StatusView | None:
         """Open and read the status page. Return None if this generation has no valid one."""
+        # If the script has truncated a page's file, drop our mappings, and open the file again.
         if any(page and page.is_truncated for page in (self.status_page, self.counted_page)):
             self.status_page = None
             self.counted_page = None
@@ -181,12 +196,18 @@ class WatchedRank:
     def _complete_report(
         self, report: RankReport, updates: CountedUpdates | None, had_failed: bool
     ) -> None:
-        """Store ``report``, together with what the rank's files and its process show."""
+        """Store ``report``, together with what the rank's files and its process show.
+
+        ``updates``: the optimizer updates that KeepStep counts while the script reports no steps.
+        ``had_failed``: an earlier reading has already seen the rank's failure.
+        """
         files = NodeFiles(self.shm)
         protection = _read_optional(self._protection_file, ProtectionReport)
         first_update = None
         if updates:
+            # This file shows with which weights the counted updates began.
             first_update = _read_optional(files.first_update(report.rank), FirstUpdate)
+        # Look for full disks only once, right after the failure.
         failed_now = report.failed_at is not None and not had_failed
         running_pid = report.pid if report.ended_at is None else None
         self.report = replace(
@@ -199,7 +220,8 @@ class WatchedRank:
             disk_full=describe_full_disks(self.folders) if failed_now else report.disk_full,
             os_state=read_process_state(running_pid) if running_pid else None,
         )
-        if report.failed_at is not None:  # after a GPU error, the process may never exit
+        # Add the fatal lines of its output now: after a GPU error, the process may never exit.
+        if report.failed_at is not None:
             last_words = self.last_words.find_failure_lines(report.failed_at, report.step_at)
             self.report = replace(self.report, last_words=last_words)
 
@@ -226,6 +248,7 @@ class WatchedRank:
             return
         verdict = read_verdict(self.shm, self.report.rank, self.report.generation)
         if verdict:
+            # A verdict without a step means that the rank had nothing to compare.
             compared = 0 if verdict.step is None else 1
             self.verdict = MergedVerdict(verdict, self.report.rank, answered=1, compared=compared)
 
@@ -248,8 +271,10 @@ class WatchedRank:
         """
         self.read_status_page()
         error = self.report.error
+        # In two cases, exit code 0 is no success. Here, KeepStep has refused to run the processes
+        # that the rank has started, and a shell's `wait` has hidden their exit code.
         if code == 0 and error is not None and error.type == NestedLauncher.__name__:
-            code = 1  # a training was refused, and a shell's `wait` hides that
+            code = 1
         if code == 0 and self.is_terminated and not self.report.signaled_by_us:
             # A SIGTERM from elsewhere, as at a node's shutdown, ended the script's loop early.
             code = -signal.SIGTERM
@@ -268,7 +293,8 @@ class WatchedRank:
             disk_full=describe_full_disks(self.folders) if may_lack_space else disk_full,
         )
         if code != 0:
-            # After a signal, use the time of the last output: a core dump can take minutes.
+            # Keep the fatal lines that the rank printed shortly before it failed. After a signal,
+            # we go by the time of its last output, because a core dump can take minutes.
             failed_at = self.report.failed_at or (at if code > 0 else self.last_words.printed_at)
             last_words = self.last_words.find_failure_lines(failed_at, self.report.step_at)
             self.report = replace(self.report, last_words=last_words)

@@ -2,6 +2,9 @@
 
 The agent does this as the job's Unix user. It trusts the files no more than those of its own ranks:
 they are verified when they are used.
+
+A folder's *lineage* names the attempt and generation that its snapshots belong to. Besides its own
+ranks' snapshots, a node may hold copies and parity for other nodes.
 """
 
 from __future__ import annotations
@@ -48,10 +51,12 @@ class SnapshotInheritance:
 
         Return its lineage, or None if there is none.
         """
+        # The server sets ``inherits`` if nodes may have kept snapshots of an earlier attempt.
         if spec.inherits is None or not is_own_folder(self._shm.parent):
             return None
         for lineage, folder in self._list_candidates(spec):
-            if end_group(folder.name):  # a process has survived SIGKILL
+            # Kill what is left of that attempt. A survivor could still write to the folder.
+            if end_group(folder.name):
                 continue
             with contextlib.suppress(OSError):
                 _reduce_to_state(folder, lineage)
@@ -70,8 +75,8 @@ class SnapshotInheritance:
                 lineage = self._read_lineage(folder)
                 if lineage:
                     candidates.append((lineage, folder))
-        # Another agent of this job may be on the same machine, so each takes the folder with its
-        # own ranks first.
+        # Another agent of this job may be on the same machine. So within a generation, the folder
+        # with our own ranks comes first. The last sort is stable, and keeps that order.
         index = int(node_key.rpartition(".")[2])
         ranks = spec.ranks_on(index)
         candidates.sort(key=lambda pair: not _has_snapshots(pair[1], ranks))
@@ -96,6 +101,7 @@ class SnapshotInheritance:
         drop_parity(self._shm, lambda header: header.step <= restored_step)
         if restored_step:
             return
+        # The successor has started from scratch, so the files that describe the state go too.
         files = NodeFiles(self._shm)
         state_patterns = (
             files.snapshot("*", "*"),
@@ -160,6 +166,7 @@ def _reduce_to_state(folder: Path, lineage: SnapshotLineage) -> None:
     """
     files = NodeFiles(folder)
     _attempt, generation = lineage.generation
+    # Read the snapshots that other nodes had sent here before we remove the inbox's files.
     received = read_backups(folder, generation)
     files_to_keep = (
         files.snapshot("*", "*"),

@@ -1,4 +1,8 @@
-"""The training state in a node's memory, from the stop of one generation to the next restore."""
+"""The training state in a node's memory, from the stop of one generation to the next restore.
+
+Besides its own ranks' snapshots, a node holds *copies* of other ranks' snapshots, and *parity*, an
+XOR from which a lost node's state can be rebuilt. The *survey* lists all these after a stop.
+"""
 
 from __future__ import annotations
 
@@ -75,6 +79,7 @@ class NodeSnapshots:
 
     async def take_survey(self, generation: int) -> None:
         """List the snapshots that ``generation`` has left, and report the damaged ones."""
+        # The survey unpins all snapshots, except those that a checkpoint is being written from.
         saving = self.shares.progress
         saving_step = saving.step if saving else None
         await self.survey.take(generation, saving_step, self._inbox.take(generation))
@@ -95,22 +100,33 @@ class NodeSnapshots:
             self._relay = PieceRelay(self._context.shm, order.holders, order.restore.world_size)
 
     def allow_restore(self, order: LaunchOrder) -> None:
-        """Let the ranks restore. Every node has the state by now, so we remove the fallbacks."""
+        """Let the ranks restore, and begin to protect the state of their generation.
+
+        Every node has the chosen state by now. So we can remove the steps that the restart undoes,
+        and the copies that were only a fallback.
+        """
         spec = self._context.spec
         shm = self._context.shm
         ranks = self._context.training_ranks
         restore = order.restore
         is_from_snapshot = restore.source in (Source.MEMORY, Source.PEER)
+        # The newest step whose snapshots stay valid; 0 unless the ranks restore a snapshot. It may
+        # be later than ``restore.step`` if they repeat steps to verify the resume.
         restored = restore.reached_step if is_from_snapshot else 0
 
         discard_newer(shm, ranks, restored)
-        if restore.held_step is not None:  # it becomes a checkpoint if the resume differs
+        # Keep the ranks from overwriting this step. It becomes a checkpoint if the verification
+        # shows that the resume differs.
+        if restore.held_step is not None:
             pin_snapshots(shm, ranks, restore.held_step)
         prune_copies(shm, ranks, spec.world_size, restored or restore.step)
 
+        # The new writer reuses the last generation's parity, as far as that is still valid.
         parity = ParityWriter(shm, order.parity_group, spec.world_size, order.generation, restored)
         parity.take_over(self._parity, restored)
         self._parity = parity
+        # Record that the snapshots belong to this generation, in case another attempt inherits
+        # them.
         self.inheritance.begin(spec.attempt, order.generation, restored)
         self.redundancy.begin(order, restored, parity)
 

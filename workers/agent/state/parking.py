@@ -1,6 +1,7 @@
 """Carries unsaved snapshots through a reboot, if no group is left that could write them to storage.
 
-A node that stops copies them from shared memory to its cache, and its next start puts them back.
+A node that stops *parks* them: it copies them from shared memory to its cache on disk. Its next
+start puts them back.
 The job's next attempt then inherits and verifies them as usual. If the job no longer needs them,
 the search for orphans removes them.
 In shared memory, we act with the rights of the job's user, and follow no link.
@@ -67,6 +68,7 @@ class SnapshotParking:
                 folders += [
                     folder
                     for folder in _list_folders(root, uid)
+                    # No attempt inherits a folder without this file, which names its generation.
                     if os.path.lexists(NodeFiles(folder.path).lineage())
                 ]
         return folders
@@ -95,6 +97,7 @@ class SnapshotParking:
         try:
             with _use_rights_of(folder.uid):
                 names = _list_files(folder.path)
+            # We open each file with the job's rights, but write the copy with our own.
             for name in names:
                 check_time()
                 with _use_rights_of(folder.uid):
@@ -143,16 +146,19 @@ class SnapshotParking:
         ]
 
     def put_back(self, folder: KeptFolder) -> None:
-        """Copy a parked folder to shared memory, unless it is still there. Raises OSError."""
+        """Copy a parked folder to shared memory, unless it is still there. Raises OSError.
+
+        The folder of a job with a Unix user goes below that user's own root in shared memory. Our
+        root then gets an empty folder of the same name, by which the search for orphans finds it.
+        """
         make_private(self._shm)
         root = self._shm
         if folder.uid != os.geteuid():
             root = folder_of_user(self._shm, folder.uid)
             claim_folder(root, folder.uid, FileUser.from_uid(folder.uid).gid)
-            # Like ``record_group``, leave an empty folder as a record for the search for orphans.
             (self._shm / folder.path.name).mkdir(exist_ok=True)
         else:
-            # An empty folder of that name is only such a record, for another user's folder.
+            # An empty folder of that name is only such a marker, and must not block the copy.
             with suppress(OSError):
                 (root / folder.path.name).rmdir()
         if not os.path.lexists(root / folder.path.name):

@@ -1,4 +1,9 @@
-"""How a node keeps its ranks' state safe while they train."""
+"""How a node keeps its ranks' state safe while they train.
+
+A step is *safe* if all ranks keep a snapshot of it, so that a restart can use it. Ranks send small
+snapshots to the *inbox* of the next node. For large ones, the agents run *rounds* along a tree of
+nodes, whose root announces the safe step in its request.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +69,9 @@ class RedundancyManager:
         ranks = self._ranks
         self._has_parity = bool(order.parity_group)
         self._restored_step = restored or None
+        # Remove the files through which the last generation's rounds talked to its ranks.
         RoundFiles(self._context.shm).clear()
+        # Our parity covers one stripe of the state of each other node in our parity group.
         stripe_count = len(order.parity_group)
         self._position = RoundPosition(
             order.generation,
@@ -75,6 +82,7 @@ class RedundancyManager:
             order.children,
             stripe_count,
         )
+        # A single process has no one to agree with.
         if self._context.spec.processes > 1:
             self.rounds = RoundRunner(
                 self._context.shm,
@@ -83,7 +91,7 @@ class RedundancyManager:
                 ranks.finished_step,
                 self._warn,
             )
-        if self._copied_step > restored:  # the restart has undone that step
+        if self._copied_step > restored:  # the restart has undone the step that the copy holder has
             self._copied_step = 0
         self._start_sender()
 
@@ -101,6 +109,8 @@ class RedundancyManager:
             self._end_sender()
             self._copy_holder = holder
             self._copied_step = 0
+            # The lifeline is a connection that shows the holder when this agent's process ends.
+            # Close the old one cleanly, so that the old holder does not take us for dead.
             self._lifeline.set()
             if holder is not None:
                 self._lifeline = open_lifeline(holder, incarnation)
@@ -118,6 +128,8 @@ class RedundancyManager:
         ranks = self._ranks
         position = self._position
         if position and self._copy_holder and len(self._context.spec.nodes) == 1:
+            # The sender's thread calls this if the ranks keep overwriting the snapshot that it
+            # sends.
             on_overtaken = partial(
                 asyncio.get_running_loop().call_soon_threadsafe,
                 self._start_single_process_rounds,
@@ -143,9 +155,10 @@ class RedundancyManager:
         return max(self._copied_step, self._sender.confirmed_step if self._sender else 0)
 
     def _start_single_process_rounds(self, position: RoundPosition) -> None:
-        """Start rounds for a job with a single process.
+        """Start rounds for a job with a single process, unless its generation has ended.
 
-        It needs them only if it overwrites its snapshots faster than they are sent.
+        It needs them only if it overwrites its snapshots faster than they are sent. In rounds, a
+        rank keeps the safe step until a newer one replaces it.
         """
         if self.rounds is None and position is self._position:
             with contextlib.suppress(OSError):
@@ -162,13 +175,13 @@ class RedundancyManager:
         """
         if self._restored_step is None or not self._ranks.all_training:
             return False
-        round_call = self.rounds.request if self.rounds else None
+        round_request = self.rounds.request if self.rounds else None
         if len(self._context.spec.nodes) == 1:
             safe_step = self.safe_steps().in_memory or 0
         else:  # with several nodes, the rounds decide which step is safe
-            safe_step = round_call.protected if round_call else 0
+            safe_step = round_request.protected if round_request else 0
         if safe_step > self._restored_step:
-            self._restored_step = None
+            self._restored_step = None  # so that later calls return False
         return self._restored_step is None
 
     def _warn(self, text: str) -> None:
@@ -190,14 +203,20 @@ class RedundancyManager:
         return (replace(reports[0], safe=self.safe_steps()), *reports[1:])
 
     def safe_steps(self) -> SafeSteps:
-        """Return what this node knows about the steps that a restart would find."""
+        """Return what this node knows about the steps that a restart would find.
+
+        ``in_memory`` is the step that survives the loss of a rank, and ``on_peers`` the one that
+        survives the loss of a node. While no rounds run, we judge by our ranks' snapshots, and by
+        what our inbox or the copy holder has received. Otherwise we report the steps that the
+        rounds have settled, if our ranks still have them.
+        """
         # The newest decision of the rounds.
-        round_call = self.rounds.request if self.rounds else None
+        round_request = self.rounds.request if self.rounds else None
         finished_step = self._ranks.finished_step()
         # For each rank: the bytes of its snapshots, by step.
         snapshots = [self._read_snapshot_sizes(rank) for rank in self._context.training_ranks]
         self._snapshot_bytes = sum(max(sizes.values(), default=0) for sizes in snapshots)
-        if round_call is None:
+        if round_request is None:
             newest_of_all_ranks = min((max(steps, default=0) for steps in snapshots), default=None)
             oldest_of_all_ranks = max((min(steps, default=0) for steps in snapshots), default=0)
             on_peers = self._find_received_step(oldest_of_all_ranks)
@@ -207,12 +226,14 @@ class RedundancyManager:
             """Return ``step`` if all ranks here still have it, and 0 if it is lost."""
             if all(step in steps for steps in snapshots):
                 return step
-            # A newer step may have replaced it since we read the call.
-            return step if self.rounds and self.rounds.request != round_call else 0
+            # If the rounds have moved on since we read their request, a newer safe step has
+            # replaced this one, and nothing is lost.
+            return step if self.rounds and self.rounds.request != round_request else 0
 
-        in_memory = confirm_step(round_call.verdict.agreed)
+        # All ranks have the ``agreed`` step. The ``protected`` one has parity too.
+        in_memory = confirm_step(round_request.verdict.agreed)
         if self._has_parity:
-            on_peers = confirm_step(round_call.protected)
+            on_peers = confirm_step(round_request.protected)
         else:
             on_peers = self._find_copied_step()
         return SafeSteps(finished_step, in_memory=in_memory, on_peers=on_peers)

@@ -1,6 +1,7 @@
 """Runs the restore test on this node's share of a checkpoint.
 
-A test gives way to a restart at once.
+The test reads the share back from storage while the ranks train, to show that a restart could use
+it. A test gives way to a restart at once.
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class RestoreTester:
             )
         finally:
             self._end_request = None
-            abandoned.set()
+            abandoned.set()  # we cannot cancel the thread, so this asks it to stop
             reading.cancel()
 
     def end(self) -> None:

@@ -1,7 +1,8 @@
 """Writes this node's share of a checkpoint from pinned snapshots, and reads it back.
 
 A thread writes while training continues. For a final checkpoint, the node may first fetch
-snapshots: its own, or those of an absent node, whose share it then writes too.
+snapshots: its own, or those of an absent node, whose share it then writes too. The order's
+*repairs* say which node fetches what.
 
 Only one write at a time has a caller that waits for it. An abandoned write stops at its next piece.
 If storage hangs, it cannot stop, so we allow at most MAX_HANGING of those.
@@ -94,7 +95,8 @@ class ShareWriter:
         current = self._writing
         if current is not None and current.can_join(order):
             shares = await self._wait_for(current)
-            if current.order == order:  # otherwise a node was lost meanwhile
+            # If the repairs differ, a node was lost meanwhile, and we must write again.
+            if current.order == order:
                 return shares
         self.hanging_writes = [write for write in self.hanging_writes if not write.done]
         if len(self.hanging_writes) >= MAX_HANGING:
@@ -118,7 +120,7 @@ class ShareWriter:
             if not work.done():
                 if writing not in self.hanging_writes:
                     self.hanging_writes.append(writing)
-                # Mark its exception as retrieved.
+                # No one awaits the task now. Retrieve its exception, or asyncio would log it.
                 work.add_done_callback(lambda task: task.cancelled() or task.exception())
                 raise StateError("the write was abandoned")
             return work.result()
@@ -130,7 +132,8 @@ class ShareWriter:
     async def add_sketches(self, order: WriteShare, is_training: Callable[[], bool]) -> None:
         """Add the ranks' sketches, against which a resume is verified, to a written share.
 
-        Those of a step that has not finished yet follow in the background.
+        A sketch samples a rank's state before and after the step that follows the checkpoint. If a
+        rank has not finished that step yet, its sketch follows in the background.
         """
         spec = self._spec
         ranks = spec.ranks_on(self._index)
@@ -154,6 +157,7 @@ class ShareWriter:
                     await asyncio.sleep(SKETCH_POLL_S)
                     stored_count = await store(stored_count)
 
+        # Stop waiting for the sketches of the previous checkpoint.
         if self._late_sketches is not None:
             self._late_sketches.cancel()
         with contextlib.suppress(Exception):  # the checkpoint is valid without them
@@ -170,7 +174,7 @@ class ShareWriter:
     def _verify(self, url: str, files: Sequence[FileEntry]) -> CheckpointProblem | None:
         problem = verify_checkpoint(url, files)
         if problem is not None:
-            self._require_mounted()  # or missing files would count as damage
+            self._require_mounted()  # on an unmounted disk, missing files would look like damage
         return problem
 
     def abandon(self, step: int) -> None:
@@ -185,6 +189,7 @@ class ShareWriter:
         spec = self._spec
         order = writing.order
         repairs = [repair for repair in order.repairs if repair.writer == self._index]
+        # A node without training ranks, such as a copy holder, has no share of its own.
         candidates = dict.fromkeys((self._index, *(repair.node for repair in repairs)))
         nodes = [node for node in candidates if spec.ranks_on(node)]
         try:
@@ -194,7 +199,7 @@ class ShareWriter:
                 self._free_all_steps_except(order.step)
             self._fetch(writing, [fetch for repair in repairs for fetch in repair.fetches])
             shares = [self._write_share_of(node, writing) for node in nodes]
-            self._require_mounted()  # it may have gone meanwhile
+            self._require_mounted()  # the disk may have been unmounted during the write
             return shares
         finally:
             writing.done = True

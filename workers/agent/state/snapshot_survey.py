@@ -2,6 +2,9 @@
 
 We read their pins while ranks train, and list them once the ranks have stopped. Only small ones are
 verified then. A large one is verified if it is chosen, while the ranks start.
+
+A *pin* keeps a rank from overwriting a snapshot. For other nodes, a node holds *copies* of their
+snapshots, and *parity* from which to rebuild them. A *sketch* is a sample that verifies a resume.
 """
 
 from __future__ import annotations
@@ -79,7 +82,8 @@ class SnapshotSurvey:
         ``saving``: the step that a checkpoint is being written from, which stays pinned.
         ``received``: the snapshots that other nodes have sent here. They become copies.
         """
-        # After a cleaning, another user may have planted snapshots.
+        # If a cleanup script has removed our folder in /dev/shm, another user may have taken its
+        # name, and planted snapshots. Then we report none.
         if not is_own_folder(self.shm.parent):
             self.clear()
             self.pinned = {}
@@ -96,8 +100,9 @@ class SnapshotSurvey:
         self.copies = copies
         self.parity = parity
         self.sketches = list_sketches(self.shm, self._list_ranks())
+        # These samples show whether the replicated state is really equal on all ranks.
         self.samples = ReplicaSamples(self.shm, self._list_ranks())
-        self.generation = generation
+        self.generation = generation  # last, because the node counts as stopped from now on
 
     def _organize_snapshots(
         self, received: Sequence[tuple[SlotHeader, bytes]]

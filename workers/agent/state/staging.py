@@ -56,8 +56,11 @@ class CheckpointStager:
         self._in_progress.add(url)
         arguments = (url, self._shm, staged_name(url), self._ranks, self._world_size)
         try:
-            # A base checkpoint that is still staged was given up, and takes memory.
+            # A base checkpoint is an older one from which a resume repeats steps to verify itself.
+            # If one is still staged, the coordinator has given up on it, and it only takes memory.
             await self._free([other for other in self.problem_by_url if parse_base_name(other)])
+            # Sketches are the samples with which the ranks compare their first step after the
+            # resume.
             await self._deliver_sketches(url)
             problem = await run_in_thread(stage_checkpoint, *arguments, limit_s=self._limit_s)
             seems_damaged = problem is not None and problem.why is RestoreRejection.DAMAGED

@@ -3,6 +3,10 @@
 Ranks wait for the file ``restore-pending`` to go before they read their state. It goes only when
 every node is done. Until then no rank takes a snapshot, so nothing that another node fetches is
 overwritten, and older steps remain in case this one fails.
+
+To verify a resume, ranks may restore an older step, ``restore.step``, and repeat the steps up to
+the newest one, ``restore.reached_step``. Then we need the snapshots of both. In a ``FetchPlan``,
+``own`` lists the sources of the rank-local state, and ``shared`` those of the replicated state.
 """
 
 from __future__ import annotations
@@ -95,7 +99,7 @@ class StateFetch:
                     from_peers = True
             self.status = FetchStatus(done=True, from_peers=from_peers)
         except Exception as error:
-            fetcher.cancel()
+            fetcher.cancel()  # stop the other threads
             is_explained = isinstance(error, StateError | OSError)
             problem = str(error) if is_explained else f"{type(error).__name__}: {error}"
             self.status = FetchStatus(problem=problem)
@@ -106,18 +110,21 @@ class StateFetch:
     ) -> bool:
         """Verify one rank's snapshot, and fetch what it lacks. Return whether it had to fetch."""
         step = restore.reached_step if fetch.is_newest else restore.step
-        if restore.world_size is not None:  # after a resize, we need copies of the old ranks
+        # ``world_size`` is set if another number of ranks saved the state. Their snapshots fit no
+        # slot of the new ranks, so we keep them as copies.
+        if restore.world_size is not None:
             request = build_fetch_request(
                 self._shm, self._index, step, restore.world_size, fetch, whole=bool(fetch.shared)
             )
             return fetcher.complete_copy(request)
         request = build_fetch_request(self._shm, self._index, step, self._spec.world_size, fetch)
-        needed_source = fetcher.complete_slot(request, is_older=step < restore.reached_step)
-        # The resume from the older step is verified against its sketch, so fetch that too.
-        if needed_source and restore.held_step is not None and not fetch.is_newest:
+        has_fetched = fetcher.complete_slot(request, is_older=step < restore.reached_step)
+        # With a ``held_step``, the ranks verify their resume against the older step's sketch, a
+        # sample of the original results. If we lacked the snapshot, fetch its sketch too.
+        if has_fetched and restore.held_step is not None and not fetch.is_newest:
             ports = [source.port for source in fetch.own if isinstance(source, SnapshotHolder)]
             fetch_sketch(self._shm, ReadSketch(fetch.rank, step), ports)
-        return needed_source
+        return has_fetched
 
 
 def build_fetch_request(

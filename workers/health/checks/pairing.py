@@ -21,7 +21,11 @@ NAME = "network"
 def check_in_pairs(
     nodes: Sequence[str], partners: Sequence[str], run: PairRunner, random: Random
 ) -> dict[str, CheckResult]:
-    """Return a result for each of ``nodes``. ``partners``: other nodes that may help."""
+    """Return a result for each of ``nodes``.
+
+    ``partners``: other nodes that may help, but get no result.
+    ``run``: tests several pairs at the same time, and returns a result for each pair.
+    """
     tested = sorted(set(nodes))
     helpers = sorted(set(partners) - set(nodes))
     everyone = random.sample(tested, len(tested)) + random.sample(helpers, len(helpers))
@@ -34,10 +38,12 @@ def check_in_pairs(
     first_round = everyone[: len(tested) + len(tested) % 2]
     results = _run_pairs(list(zip(first_round[::2], first_round[1::2], strict=False)), run)
     suspects = [node for node in tested if node not in _list_passed_nodes(results)]
+    # The second round needs a good node. If all pairs have failed, try other pairs to find one.
     if suspects and not _list_passed_nodes(results):
         results |= _find_working_pair(everyone, run)
         suspects = [node for node in suspects if node not in _list_passed_nodes(results)]
     good_nodes = _list_passed_nodes(results)
+    # Without a good node, we cannot tell which node of a pair is to blame.
     if not good_nodes:
         return {node: _mark_unproven(results.get(node)) for node in tested}
 

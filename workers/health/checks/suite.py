@@ -1,7 +1,8 @@
 """The active checks.
 
 Each runs in a child process, does work with a known result, and raises an error if the node gets it
-wrong.
+wrong. With ``options.load_s``, a check works harder, for that many seconds. ``options.corrupt``
+makes it fail on purpose, for a drill.
 """
 
 from __future__ import annotations
@@ -46,7 +47,11 @@ from workers.system.processes import SHM, TMP
 
 
 def check_launch(options: CheckOptions) -> CheckOutput:
-    """Start a launcher as an agent does, and check that it gets ready."""
+    """Start a launcher as an agent does, and check that it gets ready.
+
+    The launcher is the process that forks a job's ranks. It reads its config from a file, and
+    reports over a socket. Our files have no names, so a killed check leaves nothing behind.
+    """
     for root in (SHM, TMP):
         make_private(root)
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -74,7 +79,7 @@ def check_launch(options: CheckOptions) -> CheckOutput:
             stdout=log,
             stderr=log,
         )
-        theirs.close()
+        theirs.close()  # so that ``recv`` returns at once if the launcher has sent nothing
         ready = ours.recv(MESSAGE_BYTES)
         if not ready:
             log.seek(0)
@@ -163,7 +168,7 @@ def check_storage_io(options: CheckOptions) -> CheckOutput:
     except Exception as error:  # each kind of storage has its own errors
         if path is not None:
             raise CheckFailedError(f"cannot use {options.storage}: {error}") from None
-        # Jobs may bring the credentials that the node lacks.
+        # An object store's refusal proves no fault: jobs may bring credentials that the node lacks.
         return {
             "status": CheckStatus.SKIPPED,
             "message": f"the node itself cannot use {options.storage}: {type(error).__name__}",

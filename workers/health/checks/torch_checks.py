@@ -97,7 +97,7 @@ def check_gpus(options: CheckOptions) -> CheckOutput:
                 )
             )
     except RuntimeError as error:
-        return excuse_gpu_error(error)
+        return excuse_gpu_error(error)  # raises it again if the GPU may be at fault
     return {
         "message": f"every idle GPU ({options.gpus}) multiplies correctly, and copies memory",
         "gb_per_s": min(speeds),
@@ -111,6 +111,7 @@ def exercise_device(options: CheckOptions, device: str, batch: int) -> float:
     for _ in options.rounds():
         for matrices in (values, values.half()):  # 16-bit floats use the tensor cores
             products = matrices @ matrices
+            # We check the first product against the known result, and the others against the first.
             verify_product(options, products[0].float().cpu().numpy(), name)
             if not (products == products[0]).all():
                 raise CheckFailedError(
@@ -135,15 +136,18 @@ def all_reduce(
     timeout_s: float,
     corrupt: bool,
 ) -> CheckOutput:
-    """Be one rank of an all-reduce.
+    """Be one rank of an all-reduce, check its sum, and measure its speed.
 
     ``meeting``: host and port of rank 0. ``address``: this node's. ``gpu``: None for the CPU.
+    ``corrupt``: send a wrong value on purpose, for a drill.
     """
     on_gpu = gpu is not None
     kind = _find_accelerator_type()
     if on_gpu and kind is None:
         return WRONG_BUILD
     device = f"{kind}:{gpu}" if on_gpu else "cpu"
+    # Try the device before we join. An error that is no fault of the hardware, such as a driver
+    # that is too old, must not fail the check.
     try:
         if gpu is not None:
             torch.accelerator.set_device_index(gpu)
@@ -165,7 +169,7 @@ def all_reduce(
         seconds.append(_synchronize_and_time(values) - began)
         # The factors of all ranks add up to 1 + 2 + ... + size.
         if not torch.equal(values, pattern * (size * (size + 1) // 2)):
-            is_correct = False
+            is_correct = False  # we raise only at the end, because the other ranks wait for us
     dist.barrier()
     dist.destroy_process_group()
     if not is_correct:

@@ -1,6 +1,8 @@
 """Polls a device, which is this machine or a recording.
 
-Both go through the same child processes, deadlines and rules.
+Both go through the same child processes, deadlines and rules. A *probe* is such a child process.
+Its *reading* has values by signal, such as "gpu", and subject, such as one GPU. Signals of the
+whole node have the subject "". XIDs are NVIDIA's GPU errors, which appear in the kernel log.
 """
 
 from __future__ import annotations
@@ -46,6 +48,7 @@ class MonitoredDevice:
         reading["probe"] = {
             f"{name} probe": {"name": name, **self._probes[name].status} for name in calls
         }
+        # The values of a slow probe stay until its next answer. Those of a failing probe go.
         self.latest = {
             name: values
             for name, values in (self.latest | reading).items()
@@ -115,6 +118,7 @@ class RealDevice(MonitoredDevice):
         reading = self._read_probes(calls, other_signals)
 
         lines, log_error = self._read_kernel_log()
+        # Report the kernel log like a probe, so that users learn which faults go unseen.
         log_status = {"name": "kernel", "error": log_error, "gpus_known": 0}
         reading["probe"]["kernel log"] = log_status
         xids = []
@@ -133,7 +137,9 @@ class RealDevice(MonitoredDevice):
     def _read_events(self, release_gpus: bool) -> list[str]:
         """Return the new XIDs from NVML's events.
 
-        Their reader would block a reset, so it pauses while an idle node awaits its repair.
+        The process that reads them would block a reset of the GPUs. So with ``release_gpus``, we
+        end it once no job uses the GPUs. ``_events_error`` is None before the first try, and ""
+        while no error is known.
         """
         is_idle = all(
             gpu.get("memory_percent", 0) < IDLE_MEMORY_PERCENT
@@ -145,7 +151,7 @@ class RealDevice(MonitoredDevice):
             return []
         reading = self._events_probe.read(WAIT_S, "probes.xid_events.read_xids")
         answer = reading.get("events", {}).get("")
-        if not answer:
+        if not answer:  # the probe is slow, or has failed
             self._events_error = self._events_probe.status.get("error") or self._events_error
             return []
         self._events_error = answer["error"]

@@ -125,10 +125,12 @@ def read_disks(folders: dict[str, str]) -> dict[str, dict[str, HostValues]]:
         with suppress(FileNotFoundError):
             usage = os.statvfs(folder)
             is_read_only = bool(usage.f_flag & os.ST_RDONLY)
+            # A file system that shut down after an error may still claim to be writable.
             if not is_read_only and use == "temporary":
                 is_read_only = _refuses_files(folder)
             values: HostValues = {"use": use, "read_only": is_read_only}
             if use == "storage":
+                # This value changes when something else is mounted there.
                 info = os.stat(folder)
                 values["mount"] = f"{info.st_dev}:{info.st_ino}"
             if usage.f_blocks:  # some file systems have no limits, and report zeros

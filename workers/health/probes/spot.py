@@ -139,7 +139,7 @@ class SpotWatcher:
                     LookupError,
                     TypeError,
                 ) as error:
-                    # A known notice stays.
+                    # A known notice stays. We log only the first of several failures in a row.
                     if not has_failed:
                         _log.warning(
                             "the cloud's metadata service gave no usable answer, "

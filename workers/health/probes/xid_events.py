@@ -1,6 +1,6 @@
-"""Gets XIDs from NVML's events, which need no privilege.
+"""Gets XIDs, NVIDIA's GPU errors, from NVML's events, which need no privilege.
 
-It has its own child process, so that a query that hangs loses no event.
+It has its own child process, so that no event is lost when another query to NVML hangs.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class XidReader:
                     )
         except nv.NVMLError as failure:
             error = error_name(failure)
-            self._close()
+            self._close()  # so that the next call starts over
         return {"events": {"": {"lines": list(dict.fromkeys(lines)), "error": error}}}
 
     def _register(self) -> str:

@@ -10,6 +10,10 @@ returns the next actions while ranks train, and ``final_checkpoint`` after they 
 One checkpoint is in progress at a time. Snapshots stay pinned until they are stored and tested. Old
 checkpoints are removed only after a newer one was read back without errors. A failure costs the
 checkpoint, never the training.
+
+To pin a snapshot is to keep its rank from overwriting it. ``group.step_to_keep`` is set when a
+resumed job has not reproduced its original run: it is the step from before that resume, which must
+become a checkpoint. A drill is a fault that is injected on purpose.
 """
 
 from __future__ import annotations
@@ -100,11 +104,14 @@ def has_tried_saving(group: Group, step: int) -> bool:
 def decide_checkpointing(
     group: Group, observation: GroupObservation, now: float
 ) -> tuple[Group, tuple[CoordinatorAction, ...]]:
-    """Return the next action for the pinned step or the newest checkpoint while ranks train.
+    """Return the next checkpoint actions while ranks train.
 
-    If both are done, request another checkpoint when one is due.
+    The first of these that applies is chosen: unpin a step that must not be saved, test the restore
+    of the checkpoint just written, save ``step_to_keep``, read the newest checkpoint back, unpin
+    what is no longer needed, save the pinned step, or request a new checkpoint if one is due.
     """
     statuses = [agent.status for agent in observation.agents if agent.status is not None]
+    # During a planned move to other nodes, checkpoints go on only if the move asks for one.
     moves_without_saving = group.generation.move is not None and not group.generation.move.save
     if (
         group.stage is not CoordinatorState.TRAINING
@@ -120,6 +127,8 @@ def decide_checkpointing(
         or is_pinned_only_to_verify(group, observation)
     ):
         return group, ()
+    # ``step`` is pinned on all ranks, or None. Stale pins are on some ranks only, and can no longer
+    # become a checkpoint.
     step, stale_pins = find_common_pin(statuses, group.spec.world_size)
     # Skip a step whose replicas may differ, or whose weights may be NaN.
     if step is not None and (group.replicas.forbids_step(step) or is_nan_in_doubt(group, step)):
@@ -130,6 +139,7 @@ def decide_checkpointing(
     # The state from before a resume that differed is saved at once, even after failed saves.
     if step is not None and step == group.step_to_keep and not has_tried_saving(group, step):
         return group, (SaveCheckpoint(group.generation.number, step),)
+    # After a failed save, or while storage hangs, release pinned steps instead of saving them.
     must_back_off = now < group.checkpointing.retry_at or observation.storage_hangs
     pins = stale_pins if step is None else {step}
     stored_step = group.checkpoint_step or 0
@@ -153,7 +163,10 @@ def decide_checkpointing(
 def _request_if_due(
     group: Group, statuses: list[AgentStatus], now: float
 ) -> tuple[Group, tuple[RequestCheckpoint, ...]]:
-    """Ask the ranks to pin a step if a checkpoint is due by time, or if one was missed."""
+    """Ask the ranks to pin a step if a checkpoint is due by time, or if one was missed.
+
+    ``checkpointing.asked`` is the (generation, step) of the last request.
+    """
     ranks = [rank for status in statuses for rank in status.ranks if not rank.serves]
     # Holding a step to verify a resume, or a restart, may have cost a periodic checkpoint too.
     is_missed = (
@@ -161,7 +174,8 @@ def _request_if_due(
         or has_hold_skipped_checkpoint(group)
         or has_restart_skipped_checkpoint(group)
     )
-    # A rank pins only one step at a time.
+    # A rank pins only one step at a time, so a missed checkpoint is made up for only while nothing
+    # is pinned.
     can_make_up = is_missed and not any(status.pinned for status in statuses)
     step = choose_checkpoint_step(group, ranks, group.checkpointing.asked, now, missed=can_make_up)
     if step is None:
@@ -173,8 +187,8 @@ def _request_if_due(
 def _record_missed_step(group: Group, now: float, step: int) -> Group:
     """Record that ``step`` cannot be saved, because only some ranks have pinned it.
 
-    A later step makes up for it. That does not apply to a step that we have requested ourselves, or
-    the requests might never end.
+    Setting ``missed`` makes the group request a later step instead. It stays unset if ``step`` was
+    itself such a request, or the requests might never end.
     """
     # Report it only once. A rank that has dropped its snapshot pins the next one, alone again.
     if group.checkpointing.missed:
@@ -200,6 +214,7 @@ def _plan_restore_test(group: Group, pinned_step: int | None) -> TryRestore | No
     The test compares it with its snapshots, so these must still be pinned.
     """
     newest = _newest_checkpoint(group)
+    # ``restores`` is the result of the last test, and ``tried`` the URL that it was made on.
     has_test_passed = group.checkpointing.restores
     if newest is None or has_test_passed or group.checkpointing.tried == newest.url:
         return None
@@ -214,6 +229,7 @@ def plan_read_back(group: Group) -> VerifyCheckpoint | None:
     Returns None if that was done already, or if the last restore test has failed.
     """
     newest = _newest_checkpoint(group)
+    # ``restores`` is the result of the last restore test, or None if there was none.
     has_test_failed = group.checkpointing.restores is False
     if newest is None or has_test_failed or group.checkpointing.read_back == newest.url:
         return None
@@ -273,22 +289,26 @@ def _apply_saved(
 ) -> GroupWithTasks:
     """Record a committed checkpoint. Returns the group and the tasks that follow at once."""
     record = result.record
-    if parse_base_name(record.url):  # it only serves to verify a resume, so it gets no record
+    # A base checkpoint holds a slightly older step, only to verify a resume. It gets no record.
+    if parse_base_name(record.url):
         return _with_checkpointing(group, base_generation=record.generation), ()
     may_commit = committing_generation(group) == record.generation
-    # The commit came after its generation had failed. The next one may restore an older step.
+    # Storage has committed it after a timeout, and its generation has failed since. Remove it,
+    # because the next generation may restore an older step.
     if result.late and group.result.outcome is None and not may_commit:
         return group, (PruneCheckpoints((record.url,)),)
+    # A success ends the backoff after failed saves.
     group = _with_checkpointing(group, failures=0, retry_at=0.0, missed=False)
     if group.storage_wait is not None and group.stage in COMMITS_IN:  # storage works again
         group = replace(group, storage_wait=None, since=now)
     if any(known.url == record.url for known in group.stored.checkpoints):
         return group, ()
-    # If the step from before a resume that differed has its checkpoint, forget that step now.
-    # Otherwise it would look unsaved once its record drops out of the list.
+    # ``step_to_keep`` is ``differing_step`` until that has a checkpoint, and then None. Copy it
+    # back, or a saved step would look unsaved again once its record drops out of the list.
     group = group.with_verification(differing_step=group.step_to_keep)
     group = group.with_stored(checkpoints=(*group.stored.checkpoints, record)[-KEPT_RECORDS:])
     summary = f"{record.bytes / 2**20:.1f} MiB in {record.write_seconds:.2f} s"
+    # Frozen arrays never change, so all checkpoints of the job share one copy.
     if record.frozen_bytes:
         frozen_mib = record.frozen_bytes / 2**20
         summary += f". Of these, {frozen_mib:.1f} MiB are frozen and stored once per job"
@@ -298,7 +318,11 @@ def _apply_saved(
 
 
 def _apply_restore_test(group: Group, result: RestoreTried, now: float) -> Group:
-    """Record the result of a restore test, and tell the user with an event."""
+    """Record the result of a restore test, and tell the user with an event.
+
+    ``result.trials`` has each node's result, or None if its test was cut short. The group remembers
+    in ``tried`` which checkpoint was tested, and in ``restores`` whether it has passed.
+    """
     url = result.task.url
     step = result.task.step
     group = _with_checkpointing(group, tried=url)
@@ -312,6 +336,7 @@ def _apply_restore_test(group: Group, result: RestoreTried, now: float) -> Group
     ]
     group = _with_checkpointing(group, restores=not problems)
     if problems:
+        # Only wrong bytes mark the checkpoint as damaged. Other problems just cause the event.
         damage = next(
             (node_result.problem for node_result in node_results if node_result.damaged), None
         )
@@ -335,7 +360,11 @@ def _apply_restore_test(group: Group, result: RestoreTried, now: float) -> Group
 
 
 def _apply_read_back(group: Group, result: CheckpointVerified, now: float) -> GroupWithTasks:
-    """Record the result of reading a checkpoint back. If it is intact, remove old ones."""
+    """Record the result of reading a checkpoint back. If it is intact, remove old ones.
+
+    If a drill has damaged the checkpoint (``drilled``), the read-back only shows whether we notice
+    the damage, and nothing is removed.
+    """
     url = result.task.url
     drilled = result.task.drilled
     damage = result.damage
@@ -372,6 +401,7 @@ def _free_storage(group: Group, now: float) -> GroupWithTasks:
     url = newest.url if newest else restored_url
     if not url or group.checkpointing.restores is False:
         return group, ()
+    # The more recent times ``full_at`` has, the fewer older checkpoints retention keeps.
     last_two_times = (*group.checkpointing.full_at[-1:], now)
     group = _with_checkpointing(group, full_at=last_two_times)
     return group, (VerifyCheckpoint(url),)
@@ -398,8 +428,13 @@ def _apply_pruned(group: Group, result: CheckpointsPruned, now: float) -> Group:
 
 
 def _apply_task_failure(group: Group, failed: TaskFailed, now: float) -> Group:
-    """Record a failed task, and tell the user what its failure means."""
+    """Record a failed task, and tell the user what its failure means.
+
+    A failed restore test or read-back is noted by its URL, in ``tried`` or ``read_back``, so that
+    it is not repeated.
+    """
     match failed.task:
+        # A base checkpoint only serves to verify the next resume, and gets one try.
         case SaveCheckpoint(generation, step, is_base=True):
             text = (
                 "the newest state is saved, but its resume will not be verified, "
@@ -455,11 +490,13 @@ def _apply_failed_save(group: Group, task: SaveCheckpoint, failed: TaskFailed, n
     """
     text = f"step {task.step}: {failed.problem}"
     group = _with_checkpointing(group, failed=(task.generation, task.step))
+    # ``unwanted``: the generation ended first. ``unusable``: a snapshot was damaged or gone.
     if not (failed.unwanted or failed.unusable):
         failures = group.checkpointing.failures + 1
         group = _with_checkpointing(
             group, failures=failures, retry_at=now + checkpoint_backoff_s(failures)
         )
+    # ``last`` marks the final save, after the ranks have ended.
     if task.last and failed.unusable:
         group = _with_checkpointing(
             group, last_unusable=(*group.checkpointing.last_unusable, task.step)

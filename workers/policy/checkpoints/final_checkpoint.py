@@ -1,8 +1,12 @@
 """PURE: saves the newest state after the ranks have ended for good.
 
-``checkpointing`` takes the results of its tasks. It saves the step that a restart would choose. If
-a node is absent, another one rebuilds its share and writes it too. If the job will resume, a base
-checkpoint may follow. See ``keepstep.snapshot.formats.checkpoint_format``.
+It saves the step that a restart would choose, and ``checkpointing`` takes the results of its tasks.
+A node is absent if the save no longer waits for it. Another node then rebuilds its share and writes
+it too. The copy holder is a machine with a backup of the snapshots of a job on one node.
+
+If the job will resume, a base checkpoint may follow. It holds a slightly older step, from which the
+next attempt repeats a step to verify its resume. See
+``keepstep.snapshot.formats.checkpoint_format``.
 """
 
 from __future__ import annotations
@@ -52,13 +56,15 @@ def save_final_checkpoint(
 
     Return actions (empty: wait), a message if the state cannot be saved, or None once it is stored.
     """
-    # A base checkpoint is written last, and must not look like a task that the newest waits for.
+    # The base checkpoint is written after the newest one. Hide its task from ``_save_newest``,
+    # which would wait for any running task instead of reporting that it is done.
     base_tasks = {
         task for task in observation.tasks if isinstance(task, SaveCheckpoint) and task.is_base
     }
     result = _save_newest(group, replace(observation, tasks=observation.tasks - base_tasks), now)
     if result is not None or not _wants_base(group, observation, now):
         return result
+    # The newest state is stored. Wait for the base's task if it runs, or else start it.
     return () if base_tasks else _plan_base_save(group, observation)
 
 
@@ -72,9 +78,11 @@ def _wants_base(group: Group, observation: GroupObservation, now: float) -> bool
     has_tried = group.checkpointing.base_generation == group.generation.number
     if has_tried:
         return False
+    # An urgent request means that the nodes go away soon in any case.
     is_urgent = group.membership.vacate is not None and group.membership.vacate.urgent
     if is_urgent or list_lost_agents(observation, now) or now - group.since > FINAL_SAVE_S:
         return False
+    # ``will_resume`` marks a suspension, and ``should_vacate`` a preemption.
     return group.end.will_resume if group.end else group.membership.should_vacate
 
 
@@ -83,8 +91,9 @@ def _plan_base_save(
 ) -> tuple[CoordinatorAction, ...] | None:
     """Return the task that saves the step from which the next attempt should verify its resume.
 
-    That takes a sketch to compare with, and a snapshot on all ranks. Returns None if no step has
-    both, or if the newest checkpoint is damaged or from another generation.
+    That step needs a snapshot on all ranks, and a sketch: a summary of the following step, to
+    compare the repeated one with. Returns None if no step has both, or if the newest checkpoint is
+    damaged or from another generation.
     """
     if not group.stored.checkpoints:
         return None
@@ -107,12 +116,14 @@ def _save_newest(group: Group, observation: GroupObservation, now: float) -> Fin
     Returns actions (empty: wait), why it cannot be saved, or None once it is stored.
     """
     absent = _find_absent_nodes(group, observation, now)
+    # If the attempt ends because only some nodes lack the storage, let the others save.
     if not absent and group.result.reason == Reason.STORAGE_UNAVAILABLE:
         absent = dict.fromkeys(list_nodes_without_storage(group, observation), NO_STORAGE)
     observation = replace(
         observation,
         agents=tuple(agent for agent in observation.agents if agent.index not in absent),
     )
+    # ``newest`` stays None if no node is left to write, or if no step is complete in memory.
     newest = None
     if list_checkpoint_writers(group, observation):
         newest = find_state_in_memory(group, observation, group.checkpointing.last_unusable)
@@ -120,7 +131,8 @@ def _save_newest(group: Group, observation: GroupObservation, now: float) -> Fin
     earlier_stored_step = group.spec.committed_step if has_inherited(group, observation) else 0
     is_stored = newest is not None and newest.step <= (group.checkpoint_step or earlier_stored_step)
 
-    # Each phase returns None once it is done.
+    # Go through three phases: get the nodes ready, save the step from before a resume that differed
+    # from the original run, and save the newest step. Each returns None once it is done.
     result: FinalSaveResult = _plan_preparation(group, observation)
     # During a rollback, no state counts as the newest, but the ranks may still have a step to keep.
     if result is None and (newest is not None or (group.is_rolling_back and not absent)):
@@ -130,6 +142,7 @@ def _save_newest(group: Group, observation: GroupObservation, now: float) -> Fin
             result = _conclude_without_write(group, newest, absent)
         else:
             result = _plan_final_save(group, observation, newest, absent)
+    # None or a text is final. A tuple means that the save is still in progress.
     if not isinstance(result, tuple):
         return result
 
@@ -138,15 +151,18 @@ def _save_newest(group: Group, observation: GroupObservation, now: float) -> Fin
         return result if now >= group.storage_wait.retry_at else ()
     if not _is_overdue(group, observation, now):
         return result
+    # The time is up. That is no failure if the checkpoint is written and only follow-up work is
+    # left.
     if is_stored:
         return _explain_unsaved_steps(group, absent)
     return f"not written within {FINAL_SAVE_S:.0f} s"
 
 
 def _is_overdue(group: Group, observation: GroupObservation, now: float) -> bool:
-    """Return whether to give up on the final checkpoint.
+    """Return whether to give up on the final checkpoint, because FINAL_SAVE_S have passed.
 
-    A write ends by itself if it stalls, so only a request to end the group cuts it short.
+    A write in progress may take longer, since it ends by itself if it stalls. It is cut short only
+    if a request to end the group (``group.end``) is also older than that limit.
     """
     is_cut_short = group.end is not None and now - group.end.at > FINAL_SAVE_S
     is_writing = any(isinstance(task, SaveCheckpoint) for task in observation.tasks)
@@ -154,7 +170,12 @@ def _is_overdue(group: Group, observation: GroupObservation, now: float) -> bool
 
 
 def _find_absent_nodes(group: Group, observation: GroupObservation, now: float) -> dict[int, str]:
-    """Return the nodes for which the final checkpoint no longer waits, each with the reason."""
+    """Return the nodes for which the final checkpoint no longer waits, each with the reason.
+
+    A node that has left the cluster is absent at once. One whose agent is lost, or whose processes
+    survive SIGKILL (``stuck``), first gets AGENT_RETURN_S. It gets no time if the group ends
+    because it has already waited for its nodes.
+    """
     # The replacement node has not got the state yet, so only the copy holder can save it.
     if group.depends_on_holder and group.membership.has_just_changed:
         return dict.fromkeys(group.spec.active_indexes, GONE)
@@ -201,6 +222,7 @@ def _plan_preparation(
     """
     for agent in observation.agents:
         status = agent.status
+        # ``fenced`` is the newest generation that can never start again on this node.
         has_stopped = status and status.stopped and status.fenced >= group.generation.number
         if agent.missing_since is not None or not has_stopped:
             return (StopRanks(group.generation.number),)
@@ -210,24 +232,27 @@ def _plan_preparation(
         if agent.status is None or agent.missing_since is not None:
             return ()
     for agent in list_state_holders(group, observation):
-        # A node sorts its snapshots into slots and copies when it learns the active nodes.
+        # When a node learns the active nodes, it sets aside the snapshots of ranks that now run
+        # elsewhere. ``lineup`` is the hash of the active nodes for which it last did so.
         if agent.status and agent.status.lineup not in (None, group.spec.active_nodes_hash):
             return (ChangeActiveNodes(group.spec.active_indexes),)
+    # Last, remove outdated snapshots that earlier attempts have left.
     return drop_stale_snapshots(group, observation) or None
 
 
 def _plan_kept_step_save(
     group: Group, observation: GroupObservation, newest: RestoreOrder | None
 ) -> FinalSaveResult:
-    """Return the task that saves the state from before a resume that differed.
+    """Return the task that saves ``step_to_keep``, if the ranks ended before it was saved.
 
-    That is needed if the ranks ended before it was saved. Returns None if there is no such step, if
-    the final checkpoint covers it, or if not all ranks still have it.
+    That is the step from before a resume that did not reproduce the original run. Returns None if
+    there is no such step, if the final checkpoint covers it, or if not all ranks still have it.
     """
     step = group.step_to_keep
     if step is None or (newest and step >= newest.step) or has_tried_saving(group, step):
         return None
-    # Look past the rollbacks. One that really abandons this step also clears ``step_to_keep``.
+    # During a rollback, ``is_in_all_slots`` sees no snapshots, so hide the rollbacks from it. That
+    # is safe, because a rollback that abandons this step also clears ``step_to_keep``.
     is_held = is_in_all_slots(group.with_protection(rollbacks=()), observation, step)
     return (SaveCheckpoint(group.generation.number, step),) if is_held else None
 
@@ -242,13 +267,16 @@ def _plan_final_save(
             f"the ranks ended without a common snapshot, and the parts of step {step} are not on "
             "the nodes of these ranks"
         )
+    # An earlier try has failed for good.
     if group.checkpointing.last_problem is not None:
         return group.checkpointing.last_problem
     generation = group.generation.number
-    # If the step has a checkpoint already, that is unusable, and it cannot be overwritten.
+    # A usable checkpoint of this step would not have led here. So if one exists, it is unusable,
+    # and KeepStep never overwrites a checkpoint.
     for checkpoint in group.stored.checkpoints:
         if (checkpoint.generation, checkpoint.step) == (generation, step):
             return f"step {step}: the checkpoint at {checkpoint.url} is damaged"
+    # Nodes must first fetch the snapshots that they lack, and those of the absent nodes.
     repairs = plan_repairs(group, observation, step)
     return (SaveCheckpoint(generation, step, last=True, absent=frozenset(absent), repairs=repairs),)
 
@@ -261,6 +289,7 @@ def _conclude_without_write(
     Returns why steps stay unsaved, the task that reads the newest checkpoint back, or None.
     """
     has_unsaved_steps = (group.progress.best_step or 0) > (group.checkpoint_step or 0)
+    # The job has made steps that neither storage nor the present nodes have. Say why, if we know.
     if newest is None and has_unsaved_steps:
         if absent:
             return absent[min(absent)]
@@ -283,6 +312,7 @@ def _explain_unsaved_steps(group: Group, absent: dict[int, str]) -> str | None:
     if unusable_steps:
         return f"a snapshot of step {unusable_steps[0]} was damaged{instead}"
     lacks_steps = (group.progress.best_step or 0) > (stored_step or 0)
+    # FINISHING means that all ranks have exited with code 0.
     if absent and lacks_steps and group.stage is CoordinatorState.FINISHING:
         return absent[min(absent)] + instead
     return None

@@ -4,6 +4,10 @@ Always kept: the newest verified checkpoint and all newer ones, at least two und
 those in use. Nothing is removed before one is verified. If resumes have differed, the states from
 before the first and the newest of them stay too. So do a few older checkpoints at growing
 distances, and the last good ones before alarms.
+
+An alarm is a sign that the training went wrong, such as NaN. A rollback then abandons the
+checkpoints after the last good step. A resume has differed if it did not reproduce the original
+run.
 """
 
 from __future__ import annotations
@@ -39,8 +43,12 @@ def plan_pruning(
 
     ``found``: all checkpoints in storage, newest first. ``kept_steps``: the steps from before
     resumes that differed. ``older``: how many to keep beside the ``keep_last`` newest.
+
+    The result has three kinds: abandoned checkpoints, old ones that nothing needs, and the remains
+    of interrupted writes or removals.
     """
     abandoned = [entry.url for entry in found if group.has_abandoned(entry)]
+    # The verified checkpoint will go itself, so it cannot justify removing others.
     if newest in abandoned:
         return ()
     entries = [entry for entry in found if not group.has_abandoned(entry)]
@@ -83,6 +91,7 @@ def _find_ways_back(group: Group, valid: Sequence[CatalogEntry], older: int) -> 
     kept = thin_checkpoints(good, keep_last, older)
     # Add the newest usable one with finite metrics, and the newest from before each alarm.
     kept += [entry for entry in good if entry.finite and entry.problem is None][:1]
+    # ``good_steps`` has the last good step before each alarm.
     for step in group.protection.good_steps:
         kept += [entry for entry in good if entry.step <= step][:1]
         # Keep a ruined one too, because its NaN may have nothing to do with the alarm.
@@ -103,6 +112,7 @@ def thin_checkpoints(
     while len(kept) > last + older:
         steps = [checkpoint.step for checkpoint in kept] + [0]
         distances = [max(1, steps[0] - step) for step in steps]
+        # For each older checkpoint: the factor between its neighbors' distances, once it is gone.
         ratio_if_dropped = {
             index: distances[index + 1] / distances[index - 1] for index in range(last, len(kept))
         }

@@ -1,4 +1,8 @@
-"""PURE: decides which steps are written to storage, and when."""
+"""PURE: decides which steps are written to storage, and when.
+
+A rank pins a snapshot to keep it from being overwritten. A step can become a checkpoint once all
+ranks have pinned it. They do so by themselves at ``every_steps``, or on the coordinator's request.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +40,8 @@ def find_common_pin(
         return None, set()
     newest_step = max(step_by_rank.values())
     is_common = len(step_by_rank) == world_size and set(step_by_rank.values()) == {newest_step}
-    # A pin may be one step late.
+    # A rank's pin may appear one step late. If the rank is further ahead and has no pin, it has
+    # missed the step.
     has_rank_passed = any(
         rank.rank not in step_by_rank and (rank.step or 0) > newest_step + 1
         for status in statuses
@@ -80,9 +85,11 @@ def choose_checkpoint_step(
     ``asked``: (generation, step) of the last request. No new one is made until all ranks are past
     that step.
     """
+    # A missed checkpoint is requested at once, unless a periodic one comes just as soon.
     is_due_now = missed and not _pins_soon(group, ranks)
     interval_s = -math.inf if is_due_now else checkpoint_interval_s(group, now)
     steps = [rank.step for rank in ranks if rank.step]
+    # Request nothing if only steps count, or until all ranks have reported a step.
     if interval_s is None or not steps or len(steps) < group.spec.world_size:
         return None
     started_at = group.started_at or max(rank.first_step_at or now for rank in ranks)
@@ -135,6 +142,7 @@ def has_restart_skipped_checkpoint(group: Group) -> bool:
     """
     restore = group.restore
     every_steps = group.spec.checkpoint.every_steps
+    # Only a restore from storage has a URL.
     if restore is None or restore.url is not None or not isinstance(every_steps, int):
         return False
     due_step = restore.reached_step // every_steps * every_steps
@@ -144,7 +152,11 @@ def has_restart_skipped_checkpoint(group: Group) -> bool:
 
 
 def checkpoint_interval_s(group: Group, now: float) -> float | None:
-    """Return the seconds from a checkpoint to the next request. None if only steps count."""
+    """Return the seconds from a checkpoint to the next request. None if only steps count.
+
+    If either setting is "auto", the interval follows from the measured write times and the recent
+    real failures. A fixed ``every_seconds`` then is its upper limit.
+    """
     policy = group.spec.checkpoint
     fixed_s = None if policy.every_seconds == "auto" else policy.every_seconds
     if "auto" not in (policy.every_steps, policy.every_seconds):

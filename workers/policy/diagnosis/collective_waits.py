@@ -2,6 +2,9 @@
 
 A pending collective proves nothing by itself: the CPU queues it and goes on, and the GPU may
 compute for minutes before it gets there.
+
+A rank's ``pending`` is its oldest collective that has not ended, and ``entered`` has the number of
+its last collective in each process group.
 """
 
 from __future__ import annotations
@@ -54,6 +57,10 @@ def blame_by_collectives(stacks: Collection[RankStacks]) -> tuple[int | None, st
     """Return the rank that holds up the others, or None for the rank if none stands out, and why.
 
     Returns None altogether if no rank has a pending collective.
+
+    It tries three signs in turn: a rank has not entered a collective in which others wait, a single
+    rank waits in another collective than the rest, or a single rank's GPU has not reached the
+    collective that others have started.
     """
     pending = {rank.rank: rank.pending for rank in stacks if rank.pending is not None}
     if not pending:

@@ -21,11 +21,15 @@ def remember_counted(group: Group, ranks: Sequence[RankReport]) -> Group:
     """Keep the highest counted step in the group's progress.
 
     The first count needs all ranks. Later ones do not, because a lost node reports nothing.
+
+    ``progress.counted_step`` is None until counting begins, and 0 if the job's step is unknown.
     """
     counted = [rank for rank in ranks if rank.counted]
     needed_ranks = 1 if group.progress.counted_step else group.spec.world_size
     if len(counted) < needed_ranks:
         return group
+    # Without ``loaded_step``, a rank counts only the updates since its start. That is the job's
+    # step only if this start is known to have begun at 0.
     lacks_own_count = any(rank.loaded_step is None for rank in counted)
     if lacks_own_count and not group.protection.starts.counts_from_zero:
         return group.with_progress(counted_step=0)  # it counts, but the job's step is unknown
@@ -41,8 +45,9 @@ def follow_reporting(group: Group, ranks: Sequence[RankReport]) -> Group:
     Calling keepstep.start() is not proof. A trainer may call it at every start and then step down,
     which means that it trains as it would without KeepStep.
     """
-    # A short training may begin and end between two reports. Its steps are still in the report
-    # after the rank has stepped down.
+    # A rank has reported if it has a step of its own, or has restored its state. The step counts
+    # even after the rank has stepped down, because a short training may begin and end between two
+    # reports.
     has_reported = any(
         (rank.step and not rank.counted) or (rank.reports_steps and rank.restored is not None)
         for rank in ranks
@@ -52,7 +57,8 @@ def follow_reporting(group: Group, ranks: Sequence[RankReport]) -> Group:
         if has_reported or (has_called_start and not group.protection.has_stepped_down):
             return _begin_reporting(group)
         return group
-    # A job stops reporting only if it has never had a step or a state.
+    # So far, the script counts as one that reports. That is withdrawn only if all ranks have
+    # stepped down, and the job has never had a step or a restored state.
     has_state = (
         has_reported
         or group.progress.best_step is not None
@@ -69,8 +75,8 @@ def _begin_reporting(group: Group) -> Group:
     Its steps count from 1, whatever its optimizers did before.
     """
     account = group.time_account
-    # The time account has only counted updates so far, so let it book this generation's start
-    # again.
+    # If the time account has a best step and the job has none, the account has booked only counted
+    # updates. Reset its steps, and move its generation back, so that it books this start again.
     if account.best_step and group.progress.best_step is None:
         account = replace(
             account,

@@ -2,6 +2,8 @@
 
 While a collective is pending, NCCL's watchdog turns any such error into SIGABRT. The verdict must
 be the same with and without that.
+
+A rank's ``last_words`` are the lines that a library has printed before it ended the process.
 """
 
 from __future__ import annotations
@@ -45,6 +47,8 @@ def find_gpu_fault(rank: RankReport) -> GpuFaultMatch | None:
     It looks in the rank's exception, in those chained to it, and in what libraries have printed. Of
     several faults, the one that comes first in ``GpuFault`` wins.
     """
+    # The cause is known already: an injected fault, or the death of the process that forked the
+    # rank.
     if rank.drill is not None or rank.launcher_lost:
         return None
     # Without an exception, a GPU error ends a process with an exit code or with SIGABRT.
@@ -54,7 +58,7 @@ def find_gpu_fault(rank: RankReport) -> GpuFaultMatch | None:
     if rank.error is None:
         return printed
     raised = find_fault(f"{rank.error.type}: {rank.error.message}")
-    # The indented lines are source code.
+    # The traceback has the chained exceptions. Leave out its indented lines, which are source code.
     messages = [line for line in rank.error.traceback.splitlines() if not line.startswith(" ")]
     chained = find_fault("\n".join(messages))
     # The script may have caught and handled an earlier error of these kinds.

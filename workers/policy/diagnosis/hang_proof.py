@@ -4,6 +4,10 @@ A hang is certain if a process is stopped, or if every rank waits for something 
 other ranks in a collective, a lock, or a file on an idle machine. A rank that works, sleeps or
 waits for a reply may continue, so only the job's time limit ends it. On GPUs, only PyTorch's flight
 recorder proves a wait, because waiting ranks look busy and computing ranks may look idle.
+
+In a rank's stacks, ``own`` is its main process, ``pending`` the collective that it waits in, and
+``works`` whether a process used the CPU or moved data while it was observed. A drill is a fault
+that is injected on purpose.
 """
 
 from __future__ import annotations
@@ -111,7 +115,8 @@ def classify_activity(
         return RankActivity.STOPPED
     if stacks is None:
         return RankActivity.BUSY
-    # A wait for a signal counts only if the drill has caused it. A timer may end any other.
+    # The drill "hang" blocks the main thread until a signal comes. Any other wait for a signal
+    # proves nothing, because a timer may end it.
     if rank.drill == "hang" and stacks.own.waits_for is KernelWait.SIGNAL:
         return RankActivity.STUCK
     if stacks.pending is not None:
@@ -128,6 +133,8 @@ def classify_activity(
     if _has_frame(main.frames[:1], PEER_WAIT_FRAMES):
         # On GPUs, the process may as well be waiting for its own computation.
         return RankActivity.BUSY if on_gpus else RankActivity.IN_COLLECTIVE
+    # All processes are idle. A rank that waits for its data loader or for a child process is stuck
+    # only if those processes are.
     if awaited_workers is not None:
         return RankActivity.STUCK if _are_all_stuck(awaited_workers, files) else RankActivity.BUSY
     if main.waits_for is KernelWait.PROCESS and not _are_all_stuck(children, files):
@@ -177,8 +184,9 @@ def is_hang_proven(
 ) -> bool:
     """Return whether no further step can come.
 
-    Always False once a rank has ended or made its last step. ``again``: a restart did not help
-    or may cut a save short, so a rank that waits for a file gets more time.
+    Always False once a rank has ended or made its last step, because the job may be finishing. With
+    ``again``, waiting for a file is no proof. The caller sets it if a restart has not helped
+    before, or might cut a save short.
     """
     final_step = spec.success.steps
     if len(ranks) < spec.world_size:
@@ -218,8 +226,11 @@ def judge_hang(
         signature = f"hang rank {rank}"
         stack_text = stacks[rank].text if rank in stacks else ""
         excerpt = stack_text or blamed.tail
+        # An injected hang is not the script's fault.
         if blamed.drill:
             kind = FailureClass.INFRASTRUCTURE
+    # Equal signatures count as the same failure. The place in the code identifies a hang better
+    # than the rank.
     if place:
         signature = f"hang at {place}"
     if certain:
@@ -247,6 +258,7 @@ def describe_pause(
 
     Returns the rank that most likely causes it, its place in the code, and a message for the user.
     """
+    # The suspects are the ranks that work on something other than a collective.
     busy_ranks = [
         rank
         for rank in ranks
@@ -374,10 +386,12 @@ def _choose_blamed_rank(ranks: Sequence[RankReport], stacks: Mapping[int, RankSt
     has_pending_collective = any(rank_stacks.pending for rank_stacks in stacks.values())
     if len(running) == 1 and not has_pending_collective:
         return _blame_outside_rank(running, stacks, alone=True)
+    # Some ranks are still restoring, while others are past that.
     restoring = [rank for rank in running if rank.phase is RankPhase.RESTORE]
     if restoring and len(restoring) < len(running):
         why = "it has not restored its state yet, but others have"
         return HangBlame(restoring[0], why, place=_find_user_frame(stacks, restoring[0]))
+    # Some ranks are in a collective, and others are not. Blame the slowest of those outside.
     by_step = sorted(running, key=lambda rank: (rank.step or 0, rank.rank))
     with_frames = [rank for rank in by_step if rank.rank in stacks and stacks[rank.rank].own.frames]
     outside_collective = [rank for rank in with_frames if not _waits_for_peers(stacks[rank.rank])]
@@ -387,6 +401,8 @@ def _choose_blamed_rank(ranks: Sequence[RankReport], stacks: Mapping[int, RankSt
     if drilled:
         why = "a drill paused its main thread inside the collective"
         return HangBlame(drilled[0], why, FailureClass.INFRASTRUCTURE)
+    # The stacks show no difference, so ask the flight recorders. Then try the steps, and last the
+    # lines of the user's code.
     by_collectives = blame_by_collectives([stacks[r.rank] for r in by_step if r.rank in stacks])
     if by_collectives:
         blamed_number, why = by_collectives
@@ -400,7 +416,11 @@ def _choose_blamed_rank(ranks: Sequence[RankReport], stacks: Mapping[int, RankSt
 
 
 def _blame_by_place(ranks: Sequence[RankReport], stacks: Mapping[int, RankStacks]) -> HangBlame:
-    """Blame a rank that waits alone at its line of the user's code, while others share one."""
+    """Blame a rank that waits alone at its line of the user's code, while others share one.
+
+    If no rank is alone, none is blamed. The smallest place in sort order is returned then, so that
+    the same hang always gets the same one.
+    """
     places = [_find_user_frame(stacks, rank) for rank in ranks]
     rank_counts = Counter(place for place in places if place is not None)
     if len(rank_counts) <= 1:
@@ -444,6 +464,7 @@ def _blame_outside_rank(
                 return HangBlame(rank, why + about_others, place=worker.place)
     innermost = main.frames[0]
     why = f"it is in {innermost}" if alone else f"it is not in the collective but in {innermost}"
+    # The innermost frame is in a library, so add the user's line that has called it.
     if main.place and main.place not in innermost:
         why += f", called at {main.place}"
     if main.waits_for in NAMED:

@@ -4,6 +4,11 @@ The server does the same for lost attempts. An outage is a series of incidents w
 between them. Invariant: each lost step counts in one incident, even if an outage has several.
 
 An incident with a ``number`` is the restart of a single rank. All others have ended a generation.
+
+A generation is one start of all ranks. ``group.recovery`` has the incident that the group is
+recovering from. ``progress.counted_step`` is set if the script reports no steps, so that KeepStep
+counts its optimizer's updates instead. An incident is ``at_least`` if no agent saw the ranks end,
+so that its figures are lower bounds.
 """
 
 from __future__ import annotations
@@ -84,6 +89,7 @@ def new_incident(group: Group, verdict: FailureVerdict, node: str | None, now: f
     return Incident(
         job_id=group.spec.job_id,
         attempt=group.spec.attempt,
+        # A failure before the first launch belongs to the attempt's first generation.
         generation=max(group.generation.number, group.spec.first_generation),
         at=at,
         cause=verdict.cause.value,
@@ -116,6 +122,7 @@ def _find_last_step(group: Group) -> int | None:
     # If the coordinator was lost with all agents, only its saved time account has a step.
     if not steps and group.time_account.generation == generation:
         steps = [group.time_account.step]
+    # A generation without a step of its own has come as far as the state that it restored.
     restored_step = group.restore.reached_step if group.restore is not None else 0
     return max([*steps, restored_step])
 
@@ -160,6 +167,7 @@ def resume_outage(
     unresumed = [incident for incident in with_step if incident.resumed_step is None]
     # If all have resumed already, the last restore has failed, and this one replaces it.
     affected = unresumed or with_step[-1:]
+    # With ``last_step`` 0, the later incidents lose no steps.
     outage = affected[:1] + [replace(later, last_step=0) for later in affected[1:]]
     return [with_lost_steps(incident, step, source, newest_step) for incident in outage]
 
@@ -186,8 +194,8 @@ def correct_outage(
         return []
     # Go by the order of the list, because keys start again if a coordinator loses its state.
     earlier = (each for each in incidents[: incidents.index(incident)] if not each.number)
-    # Don't count steps again that an earlier incident has lost. An unseen restart may have kept
-    # them, so the metrics can include them.
+    # Don't count steps again that an earlier incident with the same resume has lost. A restart that
+    # we never saw may have continued from those steps, so ``last.step`` can include them.
     already_lost = sum(
         each.lost_steps or 0 for each in earlier if each.resumed_step == incident.resumed_step
     )
@@ -235,7 +243,8 @@ def count_lost_steps(group: Group, restore: RestoreOrder) -> Group:
         group = put_incident(group, group.recovery.incident)
     if group.progress.counted_step is not None:  # the script reports no steps, and restores nothing
         return group
-    # Until the attempt trains, a new choice replaces the first, unless a failure has caused it.
+    # ``first_restore`` is where this attempt took over from earlier ones. Until the attempt trains,
+    # a newly chosen state replaces it, unless a failure in this attempt has caused the new choice.
     if group.has_never_trained and (group.first_restore is None or group.recovery is None):
         first_restore = FirstRestore(restore.step, restore.source, restore.newest_step)
         group = replace(group, first_restore=first_restore)
@@ -291,7 +300,12 @@ def describe_lost_steps(group: Group, steps: int, differs: bool = False) -> str:
 
 
 def _describe_cost(group: Group, incident: Incident) -> str:
-    """Return the end of a recovery's message: the lost steps, and the verdict on the resume."""
+    """Return the end of a recovery's message: the lost steps, and the verdict on the resume.
+
+    A resume may repeat steps on purpose, to compare them with the original run. Those are named
+    apart from the lost ones, unless the comparison has failed or warnings (``log.doubts``) cast
+    doubt on all resumes.
+    """
     if incident.lost_steps is None:
         return ""
     resumes = group.verification.resumes
@@ -334,9 +348,11 @@ def with_script_resume(incident: Incident, step: int | None) -> Incident:
 
 
 def with_later_loss(incident: Incident, later: LaterStage | None) -> Incident:
-    """Add to a closed incident the steps that the job's later training without snapshots has lost.
+    """Add to a closed incident the steps that the job's later stage has lost.
 
-    If their number is unknown, so is the sum.
+    A later stage is a training without snapshots that follows one with them. Its loss is the step
+    that it had reached minus the step from which it has resumed. If either is unknown, or they
+    contradict each other, the incident's lost steps become unknown too.
     """
     if later is None or incident.lost_steps is None or incident.generation < later.first_generation:
         return incident
@@ -360,7 +376,8 @@ def with_phases(recovery: RecoveryProgress, ranks: tuple[RankReport, ...], now: 
     """Return the recovery's incident, closed and with the milliseconds of each phase.
 
     The phases add up to the recovery time. That ends with the first new step of the last rank, or
-    with the launch if not all ranks have made one.
+    with the launch if not all ranks have made one. "load" lasts until the script asks for its
+    state, and "restore" until it has that state.
     """
     incident = recovery.incident
     stopped_at = recovery.stopped_at or recovery.decided_at
@@ -371,6 +388,7 @@ def with_phases(recovery: RecoveryProgress, ranks: tuple[RankReport, ...], now: 
         ("launch", stopped_at, launched_at),
     ]
     recovered_at = launched_at
+    # The later phases are known only if every rank has made a new step.
     if all(rank.new_step_at is not None for rank in ranks):
         # A script whose steps are only counted never asks for its state, so it has no restore
         # phase. Its loading ends with its first update.
@@ -400,6 +418,7 @@ def mark_training(group: Group, ranks: tuple[RankReport, ...], now: float) -> Gr
         earlier = [each for each in outage if each.key != incident.key]
         group = _report_recovery(group, _sum_outage(incident, earlier), now)
     # Back at its full size, the job may again try the sizes with which its script has failed.
+    # Clearing ``last_trained_size`` records that the current nodes have trained.
     has_full_size = len(group.spec.nodes) == group.spec.resources.nodes
     group = group.with_membership(
         elastic=group.membership.elastic or all(rank.elastic for rank in ranks),
@@ -414,6 +433,7 @@ def _report_recovery(group: Group, incident: Incident, now: float) -> Group:
     message = (
         f"{incident.cause}: {_describe_recovery(group, incident)}{_describe_cost(group, incident)}"
     )
+    # This is set if the restart has mixed the ranks' copies of the model without comparing them.
     step = group.replicas.uncompared_after
     if step is not None:
         message += (
@@ -467,7 +487,11 @@ def _describe_recovery(group: Group, incident: Incident) -> str:
 def _close_open_incidents(
     group: Group, ranks: tuple[RankReport, ...], now: float
 ) -> tuple[Group, Incident | None]:
-    """Close all open incidents. Return also the newest one, or None if there was no recovery."""
+    """Close all open incidents. Return also the newest one, or None if there was no recovery.
+
+    All end at the same time, with the recovery of the newest. Only that one gets the times of
+    phases.
+    """
     if group.recovery is None:
         return group, None
     newest = with_phases(group.recovery, ranks, now)

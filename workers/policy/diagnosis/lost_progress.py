@@ -5,6 +5,11 @@ fingerprints of the weights.
 
 In a script that reports no steps, KeepStep counts the optimizer's updates, and the report is
 ``counted``. A later stage is a training without snapshots that follows one with them.
+
+``starts`` is a ``StartHistory``. Its ``kind`` is None until the newest start is judged, and
+``step_before`` is how far the training had come before that start. ``loaded_step`` is the
+optimizer's own count before its first update, and ``first_update`` a fingerprint of the weights at
+that moment.
 """
 
 from __future__ import annotations
@@ -47,6 +52,8 @@ def remember_start(group: Group, now: float) -> Group:
         )
     if rank.rank != 0:  # the node of rank 0 has not reported
         return group.with_protection(starts=starts)
+    # After a restart of a script that has never shown a step, don't wait forever to judge the
+    # start.
     shows_no_steps = (
         group.generation.number > 0
         and starts.step_before is None
@@ -75,6 +82,7 @@ def remember_later_stage(group: Group, now: float) -> Group:
     generation = group.generation.number
     later = later or LaterStage(job_step, generation, starts=StartHistory(generation))
     starts = later.starts
+    # From here on, the stage's optimizer updates count as the rank's steps.
     rank = _as_counted(group.ranks[0])
     if starts.generation != generation:  # the stage has been restarted
         later = replace(later, previous_generation=starts.generation, resumed_step=None)
@@ -83,6 +91,8 @@ def remember_later_stage(group: Group, now: float) -> Group:
     new_starts = _update_start_history(starts, rank, shows_no_steps)
     later = replace(later, starts=new_starts)
     if rank.step:
+        # The count is the stage's true step only if it continues the optimizer's own, or began at
+        # zero. Otherwise record 0, which means unknown.
         knows_step = rank.loaded_step is not None or new_starts.counts_from_zero
         later = replace(
             later,
@@ -101,13 +111,16 @@ def _runs_later_stage(rank: RankReport, later: LaterStage | None) -> bool:
     """
     if rank.rank != 0 or rank.counted:
         return False
-    if rank.step or rank.restored is not None:  # this process has run a stage with snapshots
+    # This process has run a stage with snapshots. It is in a later stage once it has stepped down,
+    # which means that it trains on without them.
+    if rank.step or rank.restored is not None:
         return rank.has_stepped_down
     if not rank.updates or not later:
         return False
     # A restarted script may skip the finished stage, so its first updates may be those of the later
-    # one. We assume so only if that stage made the script's first counted update before, too, which
-    # left a ``first_update``. Or this generation is already known to run it.
+    # one. We assume so in two cases: before the restart, too, the script's first counted update was
+    # in the later stage, which left a ``first_update`` there. Or this generation is already known
+    # to run that stage.
     return bool(later.starts.first_update) or later.starts.generation == rank.generation
 
 
@@ -128,10 +141,12 @@ def _update_start_history(
     ``shows_no_steps``: a restarted training has never shown a step, and probably never will.
     """
     # A rank withdraws ``first_update`` if the script switches its optimizer or loads a state later.
+    # ``switched_in`` remembers the newest generation in which that happened.
     if rank.counted and rank.first_update is None:
         has_switched_before = starts.switched_in not in (None, starts.generation)
         if starts.kind is StartKind.RESUMED and has_switched_before:
-            # The proof of the resume covers only the training before the switch.
+            # An earlier generation has switched too, and may have trained on after that. The proof
+            # of the resume covers only the training before the switch.
             starts = replace(starts, kind=StartKind.UNVERIFIED)
         starts = replace(starts, first_update=None, switched_in=starts.generation)
     is_judged = starts.kind is not None
@@ -139,6 +154,7 @@ def _update_start_history(
     if is_judged or not can_judge:
         return starts
     starts = replace(starts, kind=judge_start(starts, rank))
+    # Later starts are compared with the job's first one.
     if starts.kind is StartKind.FIRST:
         starts = replace(starts, first_update=rank.first_update, first_step=rank.loaded_step or 0)
     if starts.kind is StartKind.STARTED_OVER:
@@ -156,6 +172,7 @@ def judge_start(starts: StartHistory, rank: RankReport) -> StartKind:
     """
     if not rank.step:
         return StartKind.UNVERIFIED
+    # No earlier start has shown a step.
     if starts.step_before is None:
         return StartKind.FIRST
     if rank.restored is not None:
@@ -191,6 +208,8 @@ def _warn_if_started_over(
     if starts.kind in (old_starts.kind, StartKind.FIRST, StartKind.RESUMED):
         return group
     report = decide_protection(group, now) or group.protection.report
+    # The warning takes its remedy from the protection report. Without a step, the start is only
+    # unverified, which needs no warning if KeepStep's code in the rank takes part in the resume.
     if report is None or (not rank.step and _checks_own_start(report)):
         return group
     lost_steps = max(0, (starts.step_before or 0) - starts.first_step)

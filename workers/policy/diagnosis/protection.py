@@ -2,6 +2,8 @@
 
 The level says what a restart would continue from: KeepStep's snapshots, the script's own
 checkpoints, or nothing.
+
+A rank has stepped down if it trains as it would without KeepStep, and so takes no snapshots.
 """
 
 from __future__ import annotations
@@ -51,6 +53,8 @@ def remember_protection(group: Group, now: float) -> Group:
     # A trainer's callback has connected the job to KeepStep, and not the script itself.
     if any(rank.is_unasked for rank in group.ranks):
         group = group.with_protection(is_unasked=True)
+    # Such a rank can resume only from the script's own checkpoints, so every later start must get
+    # the arguments of ``restart.resume``.
     if group.spec.restart.resume and any(_lacks_snapshots(rank) for rank in group.ranks):
         group = group.with_protection(needs_resume_arguments=True)
     report = decide_protection(group, now)
@@ -66,6 +70,7 @@ def decide_protection(group: Group, now: float) -> ProtectionReport | None:
     None if the ranks do not show it yet.
     """
     reports = [report for report in map(_find_protection, group.ranks) if report]
+    # A script that has shown nothing for long enough counts as unprotected.
     if not reports and group.protection.report is None and runs_without_visible_steps(group, now):
         reports = [UNSEEN]
     lowest = min(reports, key=lambda report: report.level.order, default=None)
@@ -77,6 +82,8 @@ def decide_protection(group: Group, now: float) -> ProtectionReport | None:
     # restart may have proved that it loads them.
     if group.spec.restart.resume is not None:
         return DECLARED
+    # If a training without snapshots follows one with them, only that later stage's resume is
+    # proof. Otherwise it is the resume of a script whose optimizer updates we count.
     later = group.later_stage
     if later:
         has_resumed = later.starts.kind is StartKind.RESUMED
@@ -131,8 +138,8 @@ def judge_protection(
     start_s = group.spec.timeouts.start_s
     if report is None or not report.level.is_below(demanded):
         return None
-    # The job's low level may date from a long start in which no rank showed anything. So it is
-    # evident only if a rank itself shows that it lacks snapshots.
+    # The stored level may be low only because no rank showed anything during a long start. So the
+    # lack is evident only if a rank itself shows that it has no snapshots.
     is_evident = any(_lacks_snapshots(rank) for rank in ranks)
     if not is_evident and not _has_run_or_succeeded(group, start_s, now):
         return None

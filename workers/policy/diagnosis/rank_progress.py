@@ -2,6 +2,10 @@
 
 Times are those of the events themselves, converted to the coordinator's clock, not those of the
 reports.
+
+A generation is one start of all ranks. In a script that reports no steps, KeepStep counts the
+optimizer's updates instead: its reports are ``counted``, and the job has a ``counted_step``. A
+later stage is a training without snapshots that follows one with them.
 """
 
 from __future__ import annotations
@@ -51,6 +55,7 @@ def find_training_start(group: Group, ranks: tuple[RankReport, ...], now: float)
         return max(new_step_times)
     if group.later_stage and ranks[0].updates:  # a training without snapshots has made an update
         return ranks[0].updates.first_step_at
+    # The script reports steps, so wait until each rank has a new one.
     if group.expects_steps or any(rank.reports_steps for rank in ranks):
         return None
     # The ranks run a loop without snapshots, and the state to restore belongs to a stage after it.
@@ -58,15 +63,19 @@ def find_training_start(group: Group, ranks: tuple[RankReport, ...], now: float)
         return None
     launched_at = max(rank.started_at or now for rank in ranks)
     start_s = group.spec.timeouts.start_s
-    # Wait for optimizer updates if there were some before, unless that would delay a drain.
+    # No steps will come. If earlier starts have shown optimizer updates, wait up to ``start_s`` for
+    # those. Don't wait if a node is draining, because the job moves only once it counts as
+    # training.
     is_draining = any(node.index in group.membership.draining for node in group.spec.nodes)
     later = group.protection.later_stage
     if later and later.step is not None and not is_draining:
-        # The first update of that training will show what it has lost.
+        # The first update of the later stage will show how many it has lost.
         return max(rank.phase_at or launched_at for rank in ranks) + start_s
     if group.progress.counted_step is not None and not is_draining:
-        # Until all ranks count updates, the wait has a limit: the script may have none left.
+        # Once all ranks count updates, wait for their first new one. Until then the wait has a
+        # limit, because the script may have no updates left to make.
         return None if all(rank.counted for rank in ranks) else launched_at + start_s
+    # At a first start, give the script QUIET_S to call keepstep.start().
     return launched_at if group.recovery is not None else launched_at + QUIET_S
 
 
@@ -76,6 +85,7 @@ def report_nonfinite(group: Group, ranks: tuple[RankReport, ...], now: float) ->
         for name, step in rank.nonfinite:
             if name not in group.generation.nonfinite:
                 text = f"metric {name} on rank {rank.rank} became NaN or infinite at step {step}"
+                # A script that never calls ``run.restore`` has no snapshots.
                 if not rank.restored_at and not group.spec.restart.stop_on_nan:
                     text += (
                         ". Without snapshots, KeepStep cannot check the weights. "
@@ -109,7 +119,9 @@ def measure_silence(
         idle_s = _measure_age_s(
             group, observation, running, now, lambda status: status.silent | status.idle
         )
+    # The rank with the most generous limit decides.
     limit_s, setting = max(_choose_silence_limit(group, rank) for rank in running.values())
+    # This is for how long after the last step there were still batches or output.
     progress_s = max(0.0, silent_s - idle_s)
     return GroupSilence(silent_s, now - silent_s, limit_s, setting, progress_s=progress_s)
 
@@ -132,6 +144,9 @@ def _measure_unreported_silence(
 
     Only the time without output and CPU use has a limit, if the job sets ``silence_s``. The time
     since the last step has none, because such a script cannot announce an evaluation.
+
+    It returns the inactivity if that is over its limit, or if the script never had steps. Otherwise
+    it returns the time since the last step, so that the caller still looks for proof of a hang.
     """
     inactivity = None
     limit_s = group.spec.timeouts.silence_s

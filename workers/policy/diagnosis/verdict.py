@@ -3,6 +3,9 @@
 ``hang_proof`` judges hangs. Signals that KeepStep sent are never blamed. An error that only reports
 a lost peer is secondary: the first other failure is the cause. Equal causes at the same place have
 equal signatures.
+
+A drill is a fault that is injected on purpose. The launcher is the process that forks a node's
+ranks.
 """
 
 from __future__ import annotations
@@ -118,11 +121,17 @@ def has_failed(rank: RankReport) -> bool:
 
 
 def is_secondary_failure(rank: RankReport) -> bool:
-    """Return whether the rank failed only because it lost a peer."""
+    """Return whether the rank failed only because it lost a peer.
+
+    That shows in one of three ways: in an error of NCCL or the GPU, in an abort by a library, or in
+    the text of an exception or the log (SECONDARY).
+    """
     if not has_failed(rank):
         return False
     gpu_error = _find_relevant_gpu_error(rank)
     if gpu_error is not None:
+        # The error says that a peer was lost or did not come. An unspecific one needs such words
+        # too.
         if gpu_error.fault in gpu_faults.WAITED:
             return True
         return _is_vague(gpu_error) and any(words in _gpu_messages(rank) for words in SECONDARY)
@@ -131,7 +140,8 @@ def is_secondary_failure(rank: RankReport) -> bool:
         return rank.signal == signals.SIGABRT and _has_printed(rank, abort_texts)
     if not _mentions_any(rank, SECONDARY):
         return False
-    # With roles, a similar error may pass on a mistake of the script that another rank has hit.
+    # In a job with roles, such as chief and workers, a similar error may pass on a mistake of the
+    # script that another rank has hit. Then no peer is lost.
     is_remote = rank.role and _mentions_any(rank, REMOTE_OPERATION)
     return not (is_remote and _mentions_any(rank, REMOTE_USER_ERRORS))
 
@@ -141,6 +151,7 @@ def judge_failure(ranks: Sequence[RankReport]) -> FailureVerdict | None:
 
     It blames the earliest failure, but prefers those that cannot have followed from another.
     """
+    # False sorts first: lost peers go last, and before them errors that may be lost peers.
     failures = sorted(
         (rank for rank in ranks if has_failed(rank)),
         key=lambda rank: (
@@ -279,6 +290,7 @@ def _is_ended_by_signal(rank: RankReport) -> bool:
 def _find_relevant_gpu_error(rank: RankReport) -> GpuFaultMatch | None:
     """Return the rank's GPU error, unless a kill or a clearer message explains its failure."""
     gpu_error = None if rank.signal in KILLS else find_gpu_fault(rank)
+    # A GPU error that names no specific cause gives way to an exception with one of these texts.
     clearer_texts = (*ADDRESS_IN_USE, *OUT_OF_MEMORY_WORDS, *DISK_FULL_WORDS)
     is_vague = gpu_error is not None and _is_vague(gpu_error)
     if is_vague and rank.error and _message_has_any(rank, clearer_texts):
@@ -302,12 +314,13 @@ def _is_ambiguous(rank: RankReport) -> bool:
 
 def _judge_gpu_error(rank: RankReport, gpu_error: GpuFaultMatch) -> FailureVerdict:
     """Return the verdict on a rank that has failed with an error of its GPU or of NCCL."""
+    # An unspecific error counts as a lost peer if its text says so.
     fault = GpuFault.LOST_PEER if is_secondary_failure(rank) else gpu_error.fault
     kind, cause, _ = gpu_faults.MEANINGS[fault]
     evidence = gpu_faults.describe_gpu_fault(rank, gpu_error)
     excerpt = gpu_faults.extract_excerpt(rank, gpu_error)
-    # Kernels run asynchronously, so the same error shows up at changing lines of the script. Only
-    # for a lack of memory is the line reliable enough for the signature.
+    # The signature identifies equal failures. Kernels run asynchronously, so the same error shows
+    # up at changing lines of the script. Only for a lack of memory is the line reliable enough.
     signature = gpu_error.text
     if rank.error and gpu_error.fault is GpuFault.MEMORY:
         signature = f"{rank.error.type} at {rank.error.place}"
@@ -335,6 +348,8 @@ def _judge_signal(rank: RankReport) -> FailureVerdict:
     cause = FailureCause.SIGNAL
     signature = f"signal {name}{rank_suffix}"
     detail = f", sent by drill {rank.drill}" if rank.drill else ""
+    # ``oom_killed`` says that the kernel has killed some process for memory. If the drill "kill"
+    # has ended this rank, it was another one.
     if rank.signal == signals.SIGKILL and rank.oom_killed is not None and rank.drill != "kill":
         kind = FailureClass.OUT_OF_MEMORY
         cause = FailureCause.OOM_KILLED
@@ -358,7 +373,11 @@ def _judge_signal(rank: RankReport) -> FailureVerdict:
 
 
 def _judge_exit(rank: RankReport) -> FailureVerdict:
-    """Return the verdict on a rank that has ended with an exception or an exit code."""
+    """Return the verdict on a rank that has ended with an exception or an exit code.
+
+    There are three cases: a drill has made it exit, it has only an exit code, or it has reported an
+    exception.
+    """
     at = rank.ended_at or 0.0
     if rank.drill is not None and rank.exit_code == DRILL_EXIT_CODE:
         evidence = (
@@ -392,6 +411,7 @@ def _judge_exit(rank: RankReport) -> FailureVerdict:
             rank.tail,
             rank.exit_code,
         )
+    # The exception is the drill's work only if both are about memory.
     drill = rank.drill if rank.drill == "oom" and kind == FailureClass.OUT_OF_MEMORY else None
     evidence = f"rank {rank.rank} raised {error.summary}{addition}"
     signature = f"{error.type} at {error.place}"

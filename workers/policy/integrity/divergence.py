@@ -2,6 +2,10 @@
 
 Ranks check a sample of their weights. ``finite_step`` in a report is the last step with a valid
 sample, and ``nan_since`` the step since which the samples are NaN. ``nonfinite`` is about metrics.
+
+An alarm is the reaction to either sign. It may start a rollback, which abandons the states after
+the last good step and restarts from a checkpoint. ``log.nan_generation`` is the generation that has
+been warned about NaN and trains on, because of ``restart.divergence: warn``.
 """
 
 from __future__ import annotations
@@ -59,7 +63,8 @@ def handle_divergence(group: Group, observation: GroupObservation, now: float) -
         (rollback.generation for rollback in group.protection.rollbacks), default=-1
     )
     is_abandoned = group.generation.number <= rolled_back_generation
-    # A study's trial reports NaN as its result.
+    # Do nothing if a rollback has given up this generation already, or if the group has chosen its
+    # next state or its outcome. A trial of a study reports NaN as its result.
     if is_abandoned or group.spec.trial or group.stage in _HAS_CHOSEN:
         return None
     ranks = [rank for rank in group.ranks if rank.generation == group.generation.number]
@@ -70,6 +75,7 @@ def handle_divergence(group: Group, observation: GroupObservation, now: float) -
     )
     has_warned = group.log.nan_generation == group.generation.number
     if nan and not has_warned and not _may_recover(group, ranks):
+        # Let a checkpoint from before the NaN finish first. A later decision finds the NaN again.
         if _is_saving_good_state(group, observation, nan.step - nan.lag):
             return None
         return _handle_nan(group, nan, now)
@@ -77,6 +83,8 @@ def handle_divergence(group: Group, observation: GroupObservation, now: float) -
         rise = agent.status.rise if agent.status else None
         if not rise or rise.generation <= rolled_back_generation:
             continue
+        # Agents repeat their newest rise in each status, so act only on one after the last
+        # reported.
         is_new = (rise.generation, rise.good_step) > group.log.last_rise
         if is_new and not _had_alarm(group, rise):
             return _handle_rise(group, rise, now)
@@ -88,6 +96,8 @@ def is_nan_in_doubt(group: Group, step: int) -> bool:
 
     A checkpoint of it could then only displace a good one.
     """
+    # No rollback follows if the job only warns. And ``step_to_keep``, the state from before a
+    # resume that did not reproduce the original run, is saved in any case.
     trains_on_with_nan = group.log.nan_generation == group.generation.number
     if trains_on_with_nan or step == group.step_to_keep:
         return False
@@ -95,7 +105,11 @@ def is_nan_in_doubt(group: Group, step: int) -> bool:
 
 
 def _may_recover(group: Group, ranks: list[RankReport]) -> bool:
-    """Return whether the weights are NaN, but the script may still restore them."""
+    """Return whether the weights are NaN, but the script may still restore them.
+
+    A learning-rate finder does that, for example. It can only while all ranks still train, and for
+    a limited time.
+    """
     restart = group.spec.restart
     affected = [rank for rank in ranks if rank.nan_since]
     # Waiting only serves to avoid a rollback. With these settings, we act at once.
@@ -112,10 +126,12 @@ def _has_nan_lasted_too_long(group: Group, rank: RankReport) -> bool:
     """Return whether to stop waiting for the script to restore the NaN weights of a rank."""
     nan_steps = (rank.step or 0) - rank.nan_since
     rollback_count = count_rollbacks(group, FailureCause.NON_FINITE, rank.nan_since)
-    # Without the second limit, NaN that makes the ranks hang would roll back forever.
+    # Stop after PATIENCE_STEPS, or after two rollbacks for this NaN. Without the second limit, NaN
+    # that makes the ranks hang would roll back forever.
     if nan_steps >= PATIENCE_STEPS or rollback_count > 1:
         return True
-    # Time alone may cause the first rollback. It must not cause the next alarm, which ends the job.
+    # PATIENCE_S applies only before the first rollback. The next alarm would end the job, and
+    # elapsed time alone must not cause that.
     nan_s = nan_steps * (rank.step_seconds or 0.0)
     return not rollback_count and nan_s >= PATIENCE_S
 
@@ -127,6 +143,8 @@ def _mention_nan(group: Group, ranks: list[RankReport], now: float) -> Group | N
     """
     rank = next((rank for rank in ranks if rank.nan_step), None)
     has_warned = group.log.nan_generation == group.generation.number
+    # ``generation.nonfinite`` lists the metrics that have had their event. The weights have a key
+    # there too.
     is_mentioned = _WEIGHTS_KEY in group.generation.nonfinite
     if rank is None or is_mentioned or has_warned:
         return None
@@ -178,11 +196,13 @@ def _find_nan_in_checkpoint(group: Group, ranks: list[RankReport]) -> _NanFindin
     newest = group.stored.checkpoints[-1]
     if not newest.ruined or newest.generation != group.generation.number:
         return None
+    # No rank has had a valid sample at or after the checkpoint's step.
     is_unsampled = all((rank.finite_step or 0) < newest.step for rank in ranks)
     # If the samples saw NaN and then valid weights again, the script has recovered.
     if not is_unsampled and any(rank.nan_step for rank in ranks):
         return None
-    # Without rank reports, look back only one checkpoint: lost reports may have cleared older NaN.
+    # Without rank reports, compare only with the previous checkpoint. The lost reports may have
+    # shown that NaN in older ones was harmless.
     compared = group.stored.checkpoints if ranks else group.stored.checkpoints[-2:]
     was_clean = any(not checkpoint.ruined for checkpoint in compared)
     signs = [is_unsampled, was_clean, not newest.finite]
@@ -202,6 +222,8 @@ def _find_nan_in_metrics(group: Group, ranks: list[RankReport]) -> _NanFinding |
     first = min(affected, key=lambda rank: rank.nonfinite_since or 0, default=None)
     if first is None or first.nonfinite_since is None:
         return None
+    # Metrics that were NaN by the last valid sample, or by the first step after the restore, say
+    # nothing against the weights.
     cleared_step = max(first.finite_step or 0, (first.restored or 0) + 1)
     is_suspect = first.nonfinite_since > cleared_step and _has_snapshots(group)
     verdict = judge_failure(ranks) if is_suspect else None
@@ -232,6 +254,7 @@ def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Transition:
         FailureCause.NON_FINITE.value,
         now,
     )
+    # This is the last step at which the weights may still have been valid.
     good_step = nan.step - 1 - nan.lag
     if group.spec.restart.divergence == "warn" and not group.spec.restart.stop_on_nan:
         group = group.with_log(nan_generation=group.generation.number)
@@ -264,7 +287,9 @@ def _handle_nan(group: Group, nan: _NanFinding, now: float) -> Transition:
 def _had_alarm(group: Group, rise: LossRise) -> bool:
     """Return whether an earlier attempt may have raised the alarm for this rise.
 
-    Only a job with snapshots remembers the alarms of earlier attempts.
+    That takes a rise that an earlier generation has proved (``is_from_history``). A job with
+    snapshots remembers its alarms in ``good_steps``, so we look for one from about that step on.
+    Other jobs remember none, so we assume that there was one.
     """
     is_remembered = any(step >= rise.good_step - NEAR_STEPS for step in group.protection.good_steps)
     return rise.is_from_history and (is_remembered or not _has_snapshots(group))
@@ -272,6 +297,7 @@ def _had_alarm(group: Group, rise: LossRise) -> bool:
 
 def _handle_rise(group: Group, rise: LossRise, now: float) -> Transition:
     """Act on a loss that has risen and stays high: roll back once if the job says so, or warn."""
+    # Remember the rise, so that it is handled only once.
     group = group.with_log(last_rise=(rise.generation, max(rise.bad_step, rise.good_step)))
     evidence = (
         f"`{rise.metric}` rose from {rise.old:.4g} to {rise.new:.4g} after step {rise.good_step}, "

@@ -10,6 +10,11 @@ A checkpoint stores it only once. With separate replicas, each rank saves its ow
 A rank publishes its digest before it pins a step. So a barred step is never saved, and each pinned
 checkpoint has agreed. Ordinary snapshots are compared by samples, before a restart or a final
 checkpoint uses them. Samples seldom show a flipped bit.
+
+A difference is an accident if the replicas agreed before, so that a hardware error is the likely
+cause. Its ``evidence`` is empty until the task NameDifference has found the differing arrays and
+the user has been told. ``separate_from`` is the step from which replicas are saved separately. A
+stage is one of several trainings in a job.
 """
 
 from __future__ import annotations
@@ -84,6 +89,7 @@ def judge_digests(
     ranks_by_value: dict[int, list[int]] = defaultdict(list)
     for digest, ranks in digests.items():
         ranks_by_value[digest.value] += ranks
+    # Digests compare only if they were computed in the same way, over the same arrays.
     are_comparable = len({digest.fingerprinted for digest in digests}) <= 1
     if len(ranks_by_value) == 1 or not are_comparable:
         return None
@@ -97,7 +103,9 @@ def judge_digests(
     difference = ReplicaDifference(
         first.generation, first.step, (min(usual_ranks), min(outliers)), ReplicaRemedy.SEPARATE
     )
-    if DigestOccasion.EDITED in occasions:  # the script has changed weights after the step
+    # The script has changed weights after the step. Only this step is affected, so it is not saved,
+    # unless each rank saves its own copy anyway.
+    if DigestOccasion.EDITED in occasions:
         return None if are_separate else replace(difference, remedy=ReplicaRemedy.SKIP_STEP)
     if occasions == {DigestOccasion.LOCAL_STEPS}:  # they differ on purpose, as in local SGD
         return difference
@@ -107,7 +115,8 @@ def judge_digests(
         return replace(difference, why_script="They differ again after a restart")
     if len(other_sets) > 1 and not has_majority:
         return replace(difference, why_script="Most ranks differ")
-    # A restart from memory spreads an error over its node, so several outliers may have one cause.
+    # It looks like an accident. Suspect a node only if all outliers are on it: a restart from
+    # memory spreads an error over the ranks of a node, so several outliers may have one cause.
     is_one_node = len({rank // ranks_per_node for rank in outliers}) == 1
     return replace(
         difference,
@@ -135,6 +144,7 @@ def compare_replicas(
     difference = group.replicas.difference
     if difference is None:
         return group, ()
+    # Check whether the ranks have begun to save their replicas separately.
     if difference.separate_from is None and not difference.stage_is_unsaved:
         group = group.with_replicas(difference=_follow_separation(group, difference, by_step, now))
     task = NameDifference(difference.step, difference.ranks)
@@ -192,7 +202,8 @@ def _find_held_generation(group: Group, observation: GroupObservation) -> int | 
     None if it is unknown or abandoned.
     """
     generation = group.generation.number
-    # This attempt has not launched yet.
+    # This attempt has not launched yet, so the nodes hold what an earlier attempt has left. A
+    # lineage says to which (attempt, generation) a node's snapshots belong.
     if group.restore is None and has_inherited(group, observation):
         # The nodes may still have snapshots of different histories.
         if not are_all_ranks_stopped(observation) or drop_stale_snapshots(group, observation):
@@ -222,6 +233,7 @@ def _choose_comparable(
         if agent.status and agent.missing_since is None and not agent.node_lost
     )
     have_ranks_stopped = all(status.stopped or status.stuck for status in responding)
+    # Separate replicas cannot get mixed, so they need no further comparison.
     if _has_separate_replicas(by_step) or not have_ranks_stopped:
         return comparable
     samples = _collect_digests(group, observation, of_samples=True)
@@ -249,8 +261,9 @@ def is_uncompared(group: Group, observation: GroupObservation, step: int) -> boo
     """
     by_step = _collect_digests(group, observation)
     statuses = [agent.status for agent in list_state_holders(group, observation) if agent.status]
-    # Digests show that the job has replicas at all. A copy holder has only those of samples, which
-    # come from sketches. Without these, we cannot tell.
+    # Any digest shows that the job has replicas at all. A copy holder, the machine with the backup
+    # of a lost node's snapshots, can digest only the samples in its sketches. If it has no
+    # sketches, we cannot tell, so we assume that a job with several ranks has replicas.
     has_digests = any(status.replicas or status.replica_samples for status in statuses)
     may_have_replicas = has_digests or (
         group.membership.needs_copy
@@ -266,6 +279,9 @@ def note_uncompared(group: Group, observation: GroupObservation, restore: Restor
     """Remember whether ranks restore arrays of other ranks without a full comparison.
 
     That makes their replicas equal, so no later digest could show that they differed.
+
+    ``uncompared_after`` is then the step of the newest checkpoint, after which a difference may be
+    hidden. Otherwise it is None.
     """
     stored_step = _stored_step(group)
     # The ranks of a node each store only a part of the replica, and restore from all parts.
@@ -308,6 +324,8 @@ def _follow_separation(
     A job may run several trainings, or stages. If the ranks got the order just too late for the
     stage in which they differed, mark that stage as unsaved instead.
     """
+    # Go from the newest step to the oldest, so that each rank ends up with its first separate
+    # digest.
     oldest_separate: dict[int, ReplicaDigest] = {}  # by rank
     for step in sorted(by_step, reverse=True):
         for digest, ranks in by_step[step].items():
@@ -316,6 +334,9 @@ def _follow_separation(
     if len(oldest_separate) < group.spec.world_size:
         return difference
     stage_start = max(digest.stage_start for digest in oldest_separate.values())
+    # If the first separate snapshots belong to a stage that began after the difference, the
+    # differing stage was never saved. Repeating it helps only if it ended before the order could
+    # take effect.
     is_later_stage = stage_start >= difference.step
     has_ended_soon = (
         stage_start <= difference.step + NEAR_STEPS or now < difference.found_at + SEPARATING_S
@@ -340,7 +361,11 @@ def name_arrays(ours: Mapping[str, int], theirs: Mapping[str, int]) -> str:
 
 
 def _report_difference(group: Group, arrays: str, now: float) -> Group:
-    """Tell the user about the difference, once. ``arrays`` is the phrase from ``name_arrays``."""
+    """Tell the user about the difference, once. ``arrays`` is the phrase from ``name_arrays``.
+
+    The event depends on the remedy: the step is skipped, the job rolls back after an accident, or
+    the script is to blame. In the last case, retention keeps the last checkpoint from before.
+    """
     difference = group.replicas.difference
     if difference is None or difference.evidence:
         return group
@@ -383,8 +408,10 @@ def _report_difference(group: Group, arrays: str, now: float) -> Group:
 def repair_replicas(group: Group, now: float) -> GroupDecision | None:
     """Roll all ranks back if their replicas differ and that calls for it. Otherwise return None.
 
-    After an accident, the wrong gradients have reached all ranks. And a script that has ended
-    before its replicas were separate must repeat its last steps to get a checkpoint.
+    There are two cases. After an accident (the remedy ROLL_BACK), the wrong gradients have reached
+    all ranks, so all must go back. With the remedy SEPARATE, training normally just goes on. But if
+    the script finishes before the ranks save their own copies, its last steps have no usable
+    snapshot. It then repeats them, with separate replicas from the start.
     """
     difference = group.replicas.difference
     if difference is None or difference.generation != group.generation.number:
@@ -401,6 +428,7 @@ def repair_replicas(group: Group, now: float) -> GroupDecision | None:
         "replicas_differ",
         now,
     )
+    # The verdict above is for an accident. In the second case, the script is the cause.
     if difference.remedy is ReplicaRemedy.SEPARATE:
         verdict = FailureVerdict(
             FailureClass.USER, FailureCause.REPLICAS_UNSAVED, None, UNSAVED, "replicas_unsaved", now
@@ -413,12 +441,17 @@ def _may_repeat(group: Group, difference: ReplicaDifference) -> bool:
 
     A repeat has separate replicas from its start, so it is useless if this generation had that too.
     """
+    # A trial of a study is never repeated for this.
     was_separate = group.restore and group.restore.separates_replicas
     return difference.remedy is ReplicaRemedy.SEPARATE and not (group.spec.trial or was_separate)
 
 
 def _ends_unsaved(group: Group, difference: ReplicaDifference) -> bool:
-    """Return whether the script or a stage has finished too soon for ``SeparateReplicas``."""
+    """Return whether the script or a stage has finished too soon for ``SeparateReplicas``.
+
+    The script has done so if all ranks have succeeded within SEPARATING_S of the difference, and
+    their last step is still barred.
+    """
     if not _may_repeat(group, difference):
         return False
     if difference.stage_is_unsaved:

@@ -5,6 +5,9 @@
 
 A ``Rollback`` says which states are abandoned. It reaches later attempts through the server, and
 through a mark in storage.
+
+``good_step`` is the last step that can be trusted, and ``bad_step`` the one at which the fault
+showed.
 """
 
 from __future__ import annotations
@@ -67,6 +70,7 @@ def roll_back(
     group = put_incident(group, incident)
     group = group.with_event(now, EventReason.FAILURE, incident.message, verdict.rank)
     group = group.stop_training(CoordinatorState.STOPPING, now)
+    # The incident stays open until a later generation trains.
     group = replace(group, recovery=RecoveryProgress(incident, now))
     return GroupDecision(
         group, (StopRanks(group.generation.number),), "RollingBack", now + REPEAT_S
@@ -88,6 +92,7 @@ def stop_ruined(
     group = abandon_states(group, verdict.cause, good_step, bad_step=good_step + 1)
     retry_step = group.checkpoint_step or restored_step
     retry = f"keepstep retry {group.spec.job_id}"
+    # Name a step only if the job has a good checkpoint after its start.
     command = f"{retry} --step {retry_step}" if retry_step > _first_step(group) else retry
     why = f"{why}. To continue, run `{command}`, and add your fix with --set or --working-dir"
     incident = replace(
@@ -123,8 +128,9 @@ def abandon_states(group: Group, cause: FailureCause, good_step: int, bad_step: 
         bad_step,
     )
     group = keep_good_checkpoint(group, rollback.good_step)
-    # Forget the step that is held from before a resume that differed. It stays only after NaN, and
-    # if it is a good one, because that resume may have caused the NaN.
+    # ``differing_step`` is the state from before a resume that did not reproduce the original run,
+    # which is held until it is saved. Forget it, unless the cause is NaN and the step is a good
+    # one: that resume may have caused the NaN.
     if cause is not FailureCause.NON_FINITE or (group.verification.differing_step or 0) > good_step:
         group = group.with_verification(differing_step=None)
     return group.with_protection(
@@ -172,7 +178,8 @@ def record_rollback_target(group: Group, restore: RestoreOrder, now: float) -> G
         )
     group = _amend_newest_rollback(group, good_step=restore.reached_step)
     group = group.with_event(now, EventReason.RESTORING, text)
-    # Budgets refill at a new step, so earlier failures must not keep the abandoned steps alive.
+    # Restart budgets refill when the job passes the highest step of its failures. Clear the steps
+    # that are now abandoned, or the repeated steps would not count as progress.
     failures = tuple(
         replace(failure, step=None) if (failure.step or 0) > restore.reached_step else failure
         for failure in group.history.failures
@@ -189,6 +196,7 @@ def finish_rollback(group: Group) -> Group:
     if not group.is_rolling_back or not group.is_stepping:
         return group
     rollback = group.protection.rollbacks[-1]
+    # These are still the ranks from before the rollback.
     if group.generation.number <= rollback.generation:
         return group
     return _amend_newest_rollback(group, good_step=rollback.good_step, is_done=True)

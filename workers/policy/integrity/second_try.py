@@ -65,6 +65,10 @@ def request_rerun(group: Group, crash: Failure, blamed: RankReport | None) -> Fa
 
     It stays as it is if the rank has no snapshots or no step. ``group`` does not have this failure
     yet.
+
+    Without a ``blamed`` rank, the slowest one decides the step. Only a first crash may be skipped
+    without a warning. It is a second one if another crash waits at this step, or if the last equal
+    one was skipped.
     """
     rank = blamed or min(group.ranks, key=lambda each: each.step or 0, default=None)
     if rank is None or rank.restored is None or not rank.step:
@@ -85,7 +89,11 @@ def _count_crashes(group: Group, step: int) -> int:
 
 
 def is_crash_untested(group: Group, step: int) -> bool:
-    """Return whether the next start should run ``step`` again, to see if a crash returns."""
+    """Return whether the next start should run ``step`` again, to see if a crash returns.
+
+    That is so after the first crash at that step only, because a second one was the test. It ends
+    after MAX_FAILED_RERUNS other crashes since then, or once a repeat of the step was given up.
+    """
     failures_since_crash = takewhile(
         lambda each: each.rerun_step != step, reversed(group.history.failures)
     )
@@ -99,9 +107,10 @@ def is_crash_untested(group: Group, step: int) -> bool:
 
 
 def _has_abandoned_repeat(group: Group, step: int) -> bool:
-    """Return whether the repeat of ``step`` has ended without an incident.
+    """Return whether this generation went back to repeat ``step``, and ended without an incident.
 
-    ``abandon_repeat`` costs no budget, so it must not loop.
+    Then ``abandon_repeat`` has given up the repeat. That costs no restart budget, so trying the
+    same repeat again could loop forever.
     """
     was_repeating = group.restore is not None and group.restore.newest_step == step
     has_new_incident = (
@@ -117,6 +126,9 @@ def choose_rerun_base(
 
     Returns None if no code needs that, or no such step is near enough. ``headers`` describe the
     older states that can be restored, each by its ``base_step``.
+
+    After a crash or hang, it goes back at most MAX_CRASH_RERUN_STEPS. After an error of the script,
+    it goes back further if that is cheap, or if the job has had the same error before.
     """
     error_signatures = {
         failure.signature
@@ -152,8 +164,11 @@ def settle_errors(group: Group, now: float, has_finished: bool = False) -> Group
         ranks_past = [rank for rank in group.ranks if (rank.step or 0) > step]
         if not has_finished and len(ranks_past) < group.spec.world_size:
             continue
+        # If all ranks have run the step again, its code was not skipped. Otherwise warn, unless
+        # each of its failures allows a silent skip.
         if all(_has_repeated(group, rank, step) for rank in group.ranks):
-            # Nothing was skipped, so the next such crash may still skip without a warning.
+            # A ``may_skip`` that stays set means that code was skipped. Clear it, so that the next
+            # such crash counts as a first one again.
             group = revoke_skip(group, step)
         elif not all(each.may_skip for each in group.history.failures if each.rerun_step == step):
             incidents = group.history.incidents

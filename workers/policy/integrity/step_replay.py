@@ -9,6 +9,10 @@ restore such a base, repeat the step and compare. Meanwhile the newest step is h
 
 Rounds, parity and copies treat the newest step as the restored one, and ranks take no snapshot up
 to it. So it survives another failure.
+
+In a restore order, ``step`` is what the ranks restore, ``newest_step`` is set if that is an older
+step on purpose, and ``held_step`` is the step to pin. A resume differs if the repeated step does
+not match its sketch. ``group.step_to_keep`` is then the held step, until it is saved.
 """
 
 from __future__ import annotations
@@ -58,8 +62,10 @@ def plan_repeat(
     something prevents the verification.
     """
     group = group.with_verification(obstacle="")
+    # Only snapshots in memory can be held, and only if the number of ranks is unchanged.
     uses_slots = newest.source in (Source.MEMORY, Source.PEER) and newest.world_size is None
-    # Only one step can be held. That from before a resume that differed stays until it is saved.
+    # Only one step can be held. If an earlier resume has differed, its held step stays until it is
+    # saved, and this resume cannot go back.
     unsaved_step = group.step_to_keep
     if unsaved_step is not None:
         if uses_slots and _is_still_held(group, observation, unsaved_step, newest.step):
@@ -67,6 +73,7 @@ def plan_repeat(
             return group, replace(newest, held_step=unsaved_step)
         group = _report_lost_hold(group, unsaved_step, now)
     group = group.with_verification(differing_step=None)
+    # Some jobs are exempt from verification, for example by their settings.
     if not uses_slots or find_exemption(group, newest):
         return group, newest
     sketches = _list_sketches(group, observation)
@@ -77,8 +84,10 @@ def plan_repeat(
         # If the step after the newest has a sketch, the ranks need not go back to compare.
         if any(sketch.base_step == newest.step for sketch in sketches):
             return group, replace(newest, held_step=newest.step)
+        # One resume that has passed is enough.
         if is_resume_proven(group, sketches):
             return group, newest
+        # The last restart went back from this same step and did not get past it. Don't try again.
         if group.restore is not None and group.restore.newest_step == newest.step:
             return group.with_verification(obstacle=INTERRUPTED), newest
         base_step = choose_repeat_base(group, newest.step, usable_sketches)
@@ -137,6 +146,8 @@ def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
     """Warn if ranks are stopped while they repeat steps, because their files may now be stale.
 
     ``before`` and ``group`` are the states before and after a decision.
+
+    A repeated step may overwrite a file, such as a best model, that a later step had written.
     """
     restore = before.restore
     if restore is None or restore.newest_step is None or before.generation.training:
@@ -156,7 +167,8 @@ def warn_if_interrupted(before: Group, group: Group, now: float) -> Group:
     if all(step >= restore.newest_step for step in steps):
         return group
     if group.stage is CoordinatorState.STOPPING and is_crash_untested(group, restore.newest_step):
-        # The next start writes these files again, or warns.
+        # A restart follows that repeats these steps to test a crash, and so writes the files again.
+        # If it cannot, it must warn, so it may no longer skip them silently.
         return revoke_skip(group, restore.newest_step)
     return group.with_event(
         now,
@@ -192,7 +204,7 @@ def has_hold_skipped_checkpoint(group: Group) -> bool:
     last_tried = max(group.checkpointing.asked, group.checkpointing.failed, *saved)
     if last_tried >= (group.generation.number, due_step):
         return False
-    # A pin may be one step late.
+    # A pin may appear one step late, so the checkpoint is missed only once all ranks are past that.
     return all((rank.step or 0) > due_step + 1 for rank in group.ranks)
 
 
@@ -200,7 +212,9 @@ def is_pinned_only_to_verify(group: Group, observation: GroupObservation) -> boo
     """Return whether a rank has pinned the held step, and that is not meant for a checkpoint."""
     held_step = group.restore.held_step if group.restore else None
     step_to_save = group.verification.differing_step
-    # Its pin is usually needed even after the save, for the restore test. None follows at the end.
+    # The held step is meant for a checkpoint if the resume has differed. ``differing_step`` stays
+    # set after the save, which keeps the pin for the restore test. While the group ends, no test
+    # follows, so use ``step_to_keep``, which is cleared by the save.
     if group.stage is CoordinatorState.ENDING:
         step_to_save = group.step_to_keep
     if held_step is None or held_step == step_to_save:

@@ -2,6 +2,9 @@
 
 A sketch is a rank's summary of the step after a snapshot, its base. A rank that restores that base
 repeats the step, and compares the result with the sketch.
+
+The resume passes if they match, and DIFFERS if not. UNVERIFIED means that nothing could be
+compared, and a verdict of None that it is still pending. A generation is one start of all ranks.
 """
 
 from __future__ import annotations
@@ -37,6 +40,8 @@ def is_resume_proven(group: Group, headers: Collection[SketchHeader]) -> bool:
     # The sketches that show a difference may be lost with their node.
     if last_clear_verdict(group) is Verification.DIFFERS:
         return False
+    # Each sketch carries its rank's last verdict, or None. It takes at least one, and all must
+    # pass.
     newest_key = max(((header.generation, header.step) for header in headers), default=None)
     verdicts = {
         header.last_verification
@@ -131,6 +136,9 @@ def judge_resume(
     """Give the newest resume its verdict, once that is known or no more answers can come.
 
     ``is_over``: the generation that resumed has ended.
+
+    It is judged in three cases: the ranks' answers decide it, its generation has ended and
+    something awaits the verdict, or the ranks have long trained on without answering.
     """
     if not group.verification.is_pending:
         return group
@@ -173,7 +181,10 @@ def _is_past_verdict(rank: RankReport) -> bool:
 
 
 def _describe_verdict(group: Group, merged: MergedVerdict) -> str:
-    """Return the detail of the worst verdict, and which or how many ranks it applies to."""
+    """Return the detail of the worst verdict, and which or how many ranks it applies to.
+
+    If no rank has compared, it adds the ``obstacle``: why the restart repeated no step on purpose.
+    """
     detail = merged.worst.detail
     world_size = group.spec.world_size
     if not merged.compared:
@@ -200,10 +211,14 @@ def _record_verdict(group: Group, now: float, verification: Verification, detail
         return group.with_event(now, reason, detail, generation=resume.generation)
     restore = group.restore
     if restore is not None:
+        # A checkpoint that was restored exists already. A step from memory was pinned as
+        # ``held_step``.
         step_before_resume = (
             restore.reached_step if restore.source is Source.STORAGE else restore.held_step
         )
         if step_before_resume:
+            # Retention keeps ``kept_step``, which stays that of the first resume that differed.
+            # ``differing_step`` gets the held step saved.
             kept_step = group.stored.kept_step or step_before_resume
             group = group.with_stored(kept_step=kept_step)
             group = group.with_verification(differing_step=restore.held_step)

@@ -4,6 +4,11 @@
 
 A node only moves to the right. If the same machine is granted again, it gets a new index and starts
 with empty memory.
+
+``group.spec.nodes`` are the active nodes. A grant is the server's message with new nodes and with
+those to give up. A draining node still works, but the job should leave it. An ``unwanted`` one
+seems slow or keeps failing. To shun a node is to ask the server not to grant it again for a while.
+The copy holder is a machine with a backup of the snapshots of a job on one node.
 """
 
 from __future__ import annotations
@@ -32,6 +37,7 @@ def update_membership(group: Group, observation: GroupObservation, now: float) -
         group = _report_new_drains(group, observation.grant, now)
         membership = _apply_grant(membership, observation.grant, now)
     lost = frozenset(find_lost_nodes(group, observation, now))
+    # ``short_since`` measures for how long an active node has been lost or draining.
     is_short = any(
         place.index in lost or place.index in membership.draining for place in group.spec.nodes
     )
@@ -74,8 +80,10 @@ def _report_new_drains(group: Group, grant: Grant, now: float) -> Group:
 
 def _apply_grant(membership: GroupMembership, grant: Grant, now: float) -> GroupMembership:
     """Take the grant's new nodes as spares, and its lists of the nodes to give up."""
-    if grant.vacate != membership.vacate:  # the group has not refused this new request yet
+    # This is a new request to give up nodes, so the refusal of the last one no longer holds.
+    if grant.vacate != membership.vacate:
         membership = replace(membership, vacate=grant.vacate, refusal="")
+    # Grants are repeated. Only a node with an index that we have not seen is new.
     new_nodes = [place for place in grant.nodes if place.index >= membership.next_index]
     return replace(
         membership,
@@ -93,6 +101,7 @@ def _list_still_shunned(membership: GroupMembership, now: float) -> dict[str, fl
 
     A job that stands still, and has got no other node for SHORT_SHUN_S, refuses none.
     """
+    # The wait counts from when the job became short of nodes, or from its newest shunning if later.
     shunned_times = (until - SHUN_S for until in membership.shunned.values())
     waiting_since = max([membership.short_since or now, *shunned_times])
     if membership.lost and not membership.spares and now - waiting_since > SHORT_SHUN_S:
@@ -104,7 +113,8 @@ def _retire_gone_nodes(group: Group, agents: Mapping[int, AgentObservation], now
     """Give up on leaving nodes that can no longer hand over their state."""
     membership = group.membership
     gone = tuple(place for place in membership.leaving if _explain_gone(agents[place.index], now))
-    if _can_await_holder(group):  # then mere silence is no reason to give up its copy
+    # While waiting costs nothing, a silent copy holder is given up only if it has left the cluster.
+    if _can_await_holder(group):
         gone = tuple(place for place in gone if agents[place.index].node_lost)
     return group.with_membership(
         leaving=tuple(place for place in membership.leaving if place not in gone),
@@ -132,6 +142,8 @@ def _retire_spares(
     """Note which spares are ready, and retire those that are unfit, recalled or not needed.
 
     ``agents`` is by node index. ``recalled`` are the spares that the server wants back.
+
+    A spare that is ready has no ``warming_since``.
     """
     ready = {index for index, agent in agents.items() if _is_ready(agent)}
     spares = []
@@ -167,12 +179,14 @@ def _find_spare_problem(
     """Return why a spare is of no use, or None."""
     start_s = group.spec.timeouts.start_s
     if agent.status is not None and agent.status.problem:
+        # The spare has found that the job's input data has changed.
         if agent.status.input_changed and group.membership.lost:
             return None  # no node would do better, so ``replace_nodes`` ends the job instead
         return agent.status.problem
     if spare.warming_since is not None and now - spare.warming_since > group.spec.ready_s:
         text = f"it was not ready within timeouts.start_s = {start_s:g} s"
         return f"{text} and timeouts.prepare_s" if group.spec.prepares else text
+    # An agent that has never answered is still starting. Only the time limit above applies to it.
     is_starting = agent.status is None and not agent.node_lost
     return None if is_starting else _explain_gone(agent, now)
 
@@ -197,7 +211,11 @@ def shun_node(group: Group, place: NodePlace, now: float) -> Group:
 
 
 def build_node_report(group: Group) -> NodeReport:
-    """Return which nodes the group holds and how many more it wants."""
+    """Return which nodes the group holds and how many more it wants.
+
+    Copy holders have no reservation, so their indexes are left out of ``held`` and ``gone``. A
+    group that is ending asks for no nodes.
+    """
     membership = group.membership
     missing_count = _count_missing_nodes(group)
     is_ending = _is_ending(group)
@@ -287,6 +305,7 @@ def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
     healthy = _list_healthy_nodes(group)
     draining = _list_draining_nodes(group)
     has_warming_spare = any(spare.warming_since is not None for spare in membership.spares)
+    # Don't wait for ``shrink_s`` if no node is lost or draining, or if the job must give up nodes.
     may_shrink_now = (
         membership.short_since is None
         or membership.vacate is not None
@@ -295,6 +314,7 @@ def choose_active_nodes(group: Group, now: float) -> ActiveNodes | None:
     if len(healthy) < allowed_sizes[0] and (has_warming_spare or not may_shrink_now):
         # More nodes may come, so don't change the size yet.
         allowed_sizes = [size for size in allowed_sizes if size == len(current)]
+        # Until then, go on with the current nodes, even if some are draining.
         if allowed_sizes and not membership.lost:
             return current
     candidates = healthy + draining

@@ -5,6 +5,8 @@ Its neighbors know sooner: an agent ends its ranks when it cannot reach a neighb
 ``timeouts.network_s``. A broken link fails at both ends, so the end that we hear tells us when the
 other one ended its ranks. A job on one node has no such link, because a lost copy holder must not
 end its ranks. That holder only sees when the agent's process ends.
+
+A witness is the agent that reports a broken link, and the peer is the node at its other end.
 """
 
 from __future__ import annotations
@@ -59,6 +61,7 @@ def list_link_failures(observation: GroupObservation, now: float) -> list[LinkFa
     ]
     if not links:
         return []
+    # A link names its other end by ``inbox``, the address of that node's agent.
     peers = {agent.status.inbox: agent for agent in observation.agents if agent.status}
     return [
         LinkFailure(witness, peers[link.to], link) for witness, link in links if link.to in peers
@@ -83,6 +86,7 @@ def find_lost_nodes(group: Group, observation: GroupObservation, now: float) -> 
             ranks_ended = ranks_ended or _has_holder_seen_end(group, observation, agent, now)
             evidence = f"node {_node_label(group, agent)} left the cluster"
             losses[agent.index] = NodeLoss(evidence, ranks_ended)
+        # If only the agent's process has died, a new agent replaces it, and the node is not lost.
         elif broken_links and not agent.died and not _is_responsive(agent, observation, now):
             evidence = (
                 f"node {_node_label(group, agent)} is cut off from its coordinator and from node "
@@ -105,8 +109,8 @@ def _choose_split_loss(
     splits = [failure for failure in lasting if _is_responsive(failure.peer, observation, now)]
     if not splits:
         return {}
-    # Choose the node with the most broken links. On a tie, choose the older one: the newer one may
-    # have replaced the wrong end.
+    # Choose the node with the most broken links. On a tie, choose the older one, which has the
+    # lower index. The newer one may already be a replacement, for the wrong end of this link.
     link_counts = Counter(failure.peer.index for failure in splits)
     worst = min(splits, key=lambda failure: (-link_counts[failure.peer.index], failure.peer.index))
     loss = NodeLoss(
@@ -129,12 +133,17 @@ def describe_broken_link(group: Group, witness: AgentObservation, link: BrokenLi
 def _have_ranks_ended(
     group: Group, agent: AgentObservation, broken: list[LinkFailure], now: float
 ) -> bool:
-    """Return whether the agent's ranks have certainly ended. ``broken``: the links to its node."""
+    """Return whether the agent's ranks have certainly ended. ``broken``: the links to its node.
+
+    There are three proofs: enough time has passed since Ray lost the node (``ranks_ended_by``), the
+    agent has said so, or a link to its node has been silent for long enough.
+    """
     status = agent.status
     if agent.ranks_ended_by is not None and now >= agent.ranks_ended_by:
         return True
     if status is None:
         return False
+    # ``fenced`` is the newest generation that can never start again on that node.
     if status.stopped and status.fenced >= group.generation.number:
         return True
     # An agent ends its ranks itself once a link is silent for ``network_s``. That proves their end
@@ -156,8 +165,11 @@ def _has_holder_seen_end(
         agent_end = holder.status.copy.sender_end if holder.status else None
         if not (agent_end and holder.heard_at and agent.heard_at):
             continue
+        # An incarnation is one process of an agent. It must be the one that has launched the ranks.
         if agent_end.incarnation == group.incarnations.get(agent.index):
             ended_at = holder.heard_at - agent_end.age_s
+            # The end must come after the agent's last answer, and its ranks get a margin to end
+            # too.
             return agent.heard_at <= ended_at <= now - FENCE_MARGIN_S
     return False
 

@@ -2,6 +2,9 @@
 
 A group of k nodes survives the loss of one, and needs 2 + 2 / (k - 1) times a node's state in
 shared memory.
+
+Each rank's state is cut into k - 1 stripes, and each other node of the group keeps the XOR of one
+of them with stripes of other ranks. A position is a node's place among the active nodes.
 """
 
 from __future__ import annotations

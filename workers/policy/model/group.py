@@ -128,10 +128,13 @@ class Group:
         A canceled job does not wait. Neither does one that was asked to free its nodes: it trains
         on instead.
         """
+        # On a request to end, only a job that is being suspended waits.
         if self.end is not None:
             return self.end.will_resume
+        # The ranks have succeeded, or the attempt has its outcome, so the group cannot train on.
         if self.stage is CoordinatorState.FINISHING or self.result.outcome is not None:
             return True
+        # Only the copy holder has the state. It keeps trying, unless the group must save and end.
         if self.depends_on_holder:
             return not self.membership.should_vacate
         return self.membership.vacate is None
@@ -143,7 +146,8 @@ class Group:
         The job's one node is lost, or the replacement has not fetched the copy yet.
         """
         membership = self.membership
-        # The holder must be the only leaving node. Another one would have the state too.
+        # ``last_trained_size`` is set while new nodes have not trained yet. The holder must be the
+        # only leaving node, because another one would have the state too.
         is_replaced = membership.last_trained_size == 1 and len(membership.leaving) == 1
         lacks_state = bool(membership.lost) or is_replaced
         return membership.needs_copy and len(self.spec.nodes) == 1 and lacks_state
@@ -351,8 +355,14 @@ class Group:
 
 
 def new_group(spec: GroupSpec, now: float) -> Group:
-    """Return the initial state of a group."""
+    """Return the initial state of a group.
+
+    The spec's ``prior_`` fields carry over what earlier attempts have learned. Generations are
+    numbered across attempts, and the number before ``first_generation`` means that none is launched
+    yet.
+    """
     protection = spec.prior_protection or ProtectionState()
+    # If the script reports no steps, the highest count of its optimizer's updates stands in.
     counted_best = max(spec.prior_counted_step or 0, protection.starts.highest_lost_step)
     return Group(
         spec,

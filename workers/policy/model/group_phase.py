@@ -55,7 +55,11 @@ DISPLAY_BY_STAGE: dict[CoordinatorState, tuple[GroupPhase, GroupPhase, str]] = {
 
 
 def describe_phase(group: Group) -> tuple[GroupPhase, str]:
-    """Return the phase and the message that users see."""
+    """Return the phase and the message that users see.
+
+    Most stages take both from DISPLAY_BY_STAGE. The cases before that are the waits and activities
+    that the stage alone does not show.
+    """
     is_first_start = group.has_never_trained and group.recovery is None
     if group.stage is CoordinatorState.FINISHING and group.membership.lost:
         return (
@@ -78,6 +82,7 @@ def describe_phase(group: Group) -> tuple[GroupPhase, str]:
         text = f"waiting for a free node, at most timeouts.replace_s = {limit_s:g} s"
         return GroupPhase.RECOVERING, text
     if group.stage == CoordinatorState.TRAINING:
+        # The stage TRAINING begins at the launch, but this flag is set only at the first new step.
         if group.generation.training:
             return GroupPhase.RUNNING, _describe_training(group)
         phase = GroupPhase.STARTING if is_first_start else GroupPhase.RECOVERING
@@ -94,6 +99,8 @@ def _describe_start(group: Group) -> str:
         return "verifying the state, and copying missing parts from other nodes' memory"
     if group.is_stepping and group.restore is not None and group.progress.best_step is not None:
         return f"repeating steps {group.restore.step + 1} to {group.progress.best_step}"
+    # In a script that reports no steps, we count optimizer updates. ``loaded_step`` shows that it
+    # has loaded its own checkpoint.
     counted_step = group.progress.counted_step
     ranks = (rank for rank in group.ranks if rank.generation == group.generation.number)
     if counted_step and any(rank.loaded_step for rank in ranks):
@@ -122,6 +129,7 @@ def _describe_training(group: Group) -> str:
     text = f"generation {group.generation.number} is training"
     if size < full_size:
         text += f" on {size} of {full_size} nodes"
+    # The group was asked to give up nodes, and has not refused.
     if group.membership.vacate is not None and not group.membership.refusal:
         return f"{text}; it is giving up nodes, because {group.membership.vacate.why}"
     draining = ", ".join(

@@ -1,4 +1,8 @@
-"""PURE: a group's spares, leaving nodes and copy holder."""
+"""PURE: a group's spares, leaving nodes and copy holder.
+
+A copy holder is another machine that keeps the snapshots of a job on one node. The server grants
+it, each time with a new node index.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,10 @@ Each class of failure has its own, and a new step refills it. Only a limit on us
 them all. Failures of the script end the job. Those of the infrastructure end at most the attempt:
 the server then waits, and starts another one. Every failure that has a budget is recorded exactly
 once, whatever follows from it.
+
+Two failures are equal if they have the same ``signature``, which names the cause and its place. A
+failure is excused if it says nothing about the script, as with a kill from outside. A drill is a
+fault that is injected on purpose. A refusal with the outcome LOST ends only the attempt.
 """
 
 from __future__ import annotations
@@ -142,16 +146,20 @@ def charge_failure(
     failure, pause_s = _assess_failure(group, now, verdict)
     recent = [earlier for earlier in group.history.failures if now - earlier.at <= restart.window_s]
     failures = trim_failures((*recent, failure), restart)
+    # The backoff grows with repeats that bring no progress. If the script reports no steps, quick
+    # succession stands in for that.
     if group.progress.reports_steps:
         repeat_count = _count_same_failures(failures)
     else:
         repeat_count = _count_quick_failures(failures, verdict)
     delay_s = max(pause_s, backoff_s(repeat_count))
     charged = group.with_history(failures=failures, not_before=now + delay_s)
+    # With "auto", no number applies: the script gets another try as long as it makes progress.
     if verdict.kind == FailureClass.USER and restart.max_user_errors == "auto":
         return charged, _judge_user_error(group, verdict)
     if verdict.kind in (FailureClass.USER, FailureClass.OUT_OF_MEMORY):  # a refusal ends the job
         return charged, _check_budget(charged, verdict)
+    # A crash that continues in a new attempt ends the job too.
     crash_refusal = _blame_script(charged, verdict)
     if crash_refusal is not None:
         return charged, crash_refusal
@@ -177,7 +185,8 @@ def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[
         is_excused=verdict.from_outside or _may_be_outage(group, verdict),
     )
     blamed = group.report_of(verdict.rank)
-    # A hang counts as one of the infrastructure if a process was stopped, which no rerun tests.
+    # A hang has the class INFRASTRUCTURE if a process was stopped from outside. Running the
+    # script's code again would not test that.
     is_sigstop = verdict.cause == FailureCause.HANG and verdict.kind == FailureClass.INFRASTRUCTURE
     if is_crash(failure) and not is_sigstop:
         return request_rerun(group, failure, blamed), 0
@@ -185,6 +194,8 @@ def _assess_failure(group: Group, now: float, verdict: FailureVerdict) -> tuple[
     lacks_capacity = (
         verdict.kind in (FailureClass.OUT_OF_MEMORY, FailureClass.DISK_FULL) and not verdict.drill
     )
+    # An error, or a lack of memory or disk, needs a rerun too. A rank that only serves others has
+    # no step to repeat.
     if not (is_error or lacks_capacity) or blamed is None or blamed.serves:
         return failure, 0
     # Use the rank's own step, because others may be ahead. In a training without snapshots, it
@@ -215,7 +226,8 @@ def trim_failures(failures: Sequence[Failure], limits: RestartLimits) -> tuple[F
         payer = BUDGET_BY_CLASS[failure.kind].paid_by
         counts_by_payer[payer] += 1
         max_kept = KEPT_FAILURES
-        # A failure that may still count toward its budget must not be dropped too early.
+        # A failure may still count if no new step has followed it, or if it is a user error. Keep a
+        # whole budget more of these, or dropping them would refill it.
         if age < count_since_progress or payer == FailureClass.USER:
             max_kept += BUDGET_BY_CLASS[payer].budget(limits)
         if counts_by_payer[payer] <= max_kept:
@@ -244,6 +256,7 @@ def _judge_user_error(group: Group, verdict: FailureVerdict) -> RestartRefusal |
     reason = USER_REASONS.get(verdict.cause, Reason.USER_ERROR)
     step = group.progress.reached_step or 0
     first_step = group.spec.origin.step if group.spec.origin else 0
+    # Only an exception or an exit code gets a second try, and only in a job that has trained.
     if verdict.cause not in ERRORS or step <= first_step:
         return RestartRefusal(reason, "")
     errors = [
@@ -281,6 +294,7 @@ def _is_other_exception(verdict: FailureVerdict, earlier: Failure) -> bool:
 def _would_resume(group: Group) -> bool:
     """Return whether a restart would continue the training instead of starting it over."""
     level = group.protection.report.level if group.protection.report else None
+    # A script with its own checkpoints is trusted, unless its last start may have started over.
     if level is ProtectionLevel.OWN_CHECKPOINTS:
         return group.protection.starts.kind in (StartKind.FIRST, StartKind.RESUMED)
     return group.expects_steps and level is not ProtectionLevel.NONE
@@ -299,6 +313,7 @@ def _check_budget(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
     )
     budget = rule.budget(spec.restart)
     same_count = _count_same_failures(group.history.failures)
+    # A spent budget for user errors ends the job with the error's own reason.
     if spent > budget and verdict.kind == FailureClass.USER:
         return RestartRefusal(
             USER_REASONS.get(verdict.cause, Reason.USER_ERROR),
@@ -309,6 +324,7 @@ def _check_budget(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
             Reason.BUDGET_SPENT,
             f"the budget of {budget} restarts without a new step is spent{rule.remedy(spec)}",
         )
+    # Without known steps, equal failures do not prove that the job stands still.
     if same_count >= rule.max_same_failures and _knows_progress(group, verdict):
         return RestartRefusal(
             Reason.NO_PROGRESS,
@@ -342,6 +358,7 @@ def _blame_script(group: Group, verdict: FailureVerdict) -> RestartRefusal | Non
         for failure in group.history.failures
         if not (failure.is_drill or failure.is_excused)
     )
+    # An attempt ends at ``max_same_failures`` equal failures. So one more shows a new attempt.
     same_count = _count_same_failures(failures)
     if (
         _knows_progress(group, verdict)

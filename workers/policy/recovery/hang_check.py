@@ -1,6 +1,9 @@
 """PURE: collects stacks from silent ranks, reports long pauses, and returns a verdict on hangs.
 
 A silent group is restarted only with proof that no step can come, or after the job's time limit.
+
+``generation.stacks_asked_at`` is the time of the open request for stacks, and identifies its
+answers. A serving rank works for the training ones, like a parameter server.
 """
 
 from __future__ import annotations
@@ -62,6 +65,7 @@ def check_hang(
     if silence is None:
         return HangCheck(group.with_generation(stacks_asked_at=None))
     suspicious_s = silence.limit_s
+    # Stacks can prove a hang long before the limit. A silence of output and CPU has only its limit.
     if silence.is_about_steps:
         suspicious_s = min(suspicious_s, stack_check_delay_s(group, ranks))
     if silence.age_s <= suspicious_s:
@@ -72,6 +76,7 @@ def check_hang(
     asked_at = group.generation.stacks_asked_at
     if asked_at is None or asked_at < silence.since:  # no stacks were requested in this silence
         return _request_stacks(group, now)
+    # This is None until all agents have answered. Repeat the request for a while.
     stacks = _collect_complete_stacks(observation, asked_at)
     max_wait_s = STACKS_S if silence.is_over_limit else LOST_S
     if stacks is None and now - asked_at < max_wait_s:
@@ -83,9 +88,12 @@ def check_hang(
     is_proven = False
     if stacks is not None:
         frozen = _list_frozen_ranks(list_needed_serving_ranks(group, ranks), stacks)
+        # A stopped serving rank is the hang. Until the limit is over, it may restart alone.
         if frozen:
             verdict = judge_hang(frozen, stacks, silence, certain=True)
             return HangCheck(group, verdict, must_restart_all=silence.is_over_limit)
+        # In these cases, a wait for a file is no proof: a restart has not helped, or it may be a
+        # save.
         is_cautious = _has_hung_before(group) or _cannot_announce_work(group, ranks)
         is_proven = is_hang_proven(group.spec, ranks, stacks, again=is_cautious)
     if silence.is_over_limit or is_proven:

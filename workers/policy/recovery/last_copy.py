@@ -7,6 +7,10 @@ cannot fetch. A new attempt then starts from storage. If the holder cannot write
 back to a replacement.
 
 The copy is saved before the group has an outcome, because only then can the job still get a node.
+
+The copy holder is another machine that keeps the job's snapshots in its memory. ``membership.lost``
+is set until a replacement has taken the place of the lost node. ``checkpointing.last_problem`` is
+why the holder's last write has failed.
 """
 
 from __future__ import annotations
@@ -46,6 +50,7 @@ def save_copy(group: Group, observation: GroupObservation, now: float) -> Transi
 
     While it cannot, let a replacement fetch the copy instead.
     """
+    # No write is running. If the last one has failed, turn to a replacement node, or write again.
     if not has_running_task(observation):
         if group.membership.lost and _prefers_new_node(group, now):
             return group.enter_stage(CoordinatorState.REPLACING, now)
@@ -57,6 +62,7 @@ def save_copy(group: Group, observation: GroupObservation, now: float) -> Transi
     save_result = save_final_checkpoint(group, observation, now)
     if isinstance(save_result, tuple):  # the actions of a save that is in progress
         return GroupDecision(group, save_result, "WritingFinalCheckpoint", now + REPEAT_S)
+    # The copy is saved or given up, so the attempt ends.
     lost_group = lose_group(group, now, Reason.NODE_LOST, _explain_end(group, now)).group
     return replace(lost_group, since=group.since)  # the time limit for saving does not start over
 
@@ -87,6 +93,7 @@ def _retry_fetch(group: Group, now: float, problem: str) -> GroupDecision:
     )
     group = group.with_event(now, EventReason.STATE_UNUSABLE, text)
     group = group.enter_stage(CoordinatorState.STOPPING, now)
+    # Forget the failed write, so that the holder tries again if the fetch fails once more.
     checkpointing = replace(group.checkpointing, last_problem=None)
     group = replace(group, checkpointing=checkpointing, storage_wait=None)
     group = group.with_history(not_before=now + REFETCH_S)

@@ -8,6 +8,11 @@
 The active nodes change only while no rank can run on any of them, including the lost ones.
 
 Survivors don't wait forever: two jobs that each lost a node could wait for each other's nodes.
+
+The active nodes are those that train, and ``group.recovery`` is the open incident. A draining node
+still works, but the job should leave it. A sick one is draining because of a fault. A leaving one
+no longer trains, but still offers its snapshots. The copy holder is a machine with a backup of the
+snapshots of a job on one node. ``lose_group`` ends the attempt, and the server then starts another.
 """
 
 from __future__ import annotations
@@ -68,11 +73,15 @@ BY_THE_SCRIPT = (*BY_THE_CODE, FailureClass.OUT_OF_MEMORY)
 
 
 def handle_lost_nodes(group: Group, observation: GroupObservation, now: float) -> Transition:
-    """Replace lost nodes between generations, or end an attempt that has nothing worth keeping."""
+    """Replace lost nodes between generations, or end an attempt that has nothing worth keeping.
+
+    If no incident is open yet, this first records one, and a later decision goes on to the
+    replacement.
+    """
     index = min(group.membership.lost)
     verdict = lost_node_verdict(group, observation, index, now)
     evidence = find_lost_nodes(group, observation, now)[index].evidence
-    # The open incident has blamed a symptom of this loss, so correct it.
+    # The open incident has blamed a symptom of this loss, such as a rank's death, so correct it.
     if group.recovery is not None and _follows_from_loss(group, verdict):
         group = amend_incident(
             group,
@@ -120,7 +129,9 @@ def _has_lost_all_snapshots(group: Group) -> bool:
 def _follows_from_loss(group: Group, verdict: FailureVerdict) -> bool:
     """Return whether the open incident was the first sign of this loss.
 
-    A node's ranks and agent often end before Ray misses the node.
+    A node's ranks and agent often end before Ray misses the node. So we assume that if the
+    incident's ranks are still being stopped, and it blames no other node or is unclear. An incident
+    that names this cause already needs no correction.
     """
     assert group.recovery is not None
     incident = group.recovery.incident
@@ -151,7 +162,9 @@ def _failed_on_sick_node(group: Group, now: float) -> bool:
 def replace_nodes(group: Group, observation: GroupObservation, now: float) -> Transition:
     """Wait until no rank runs and enough nodes are ready, then change the active nodes."""
     lost = find_lost_nodes(group, observation, now)
-    if not lost and not needs_node_change(group, now):  # the node is back
+    # The node is back, so an ordinary restart follows. The incident says so, unless it has already
+    # replaced a node.
+    if not lost and not needs_node_change(group, now):
         if group.recovery is not None and not group.membership.has_just_changed:
             group = amend_incident(group, action=FollowUp.RESTART)
         return group.enter_stage(CoordinatorState.STOPPING, now)
@@ -168,18 +181,22 @@ def replace_nodes(group: Group, observation: GroupObservation, now: float) -> Tr
         )
     if _needs_lost_nodes(group, observation):
         return _await_lost_nodes(group, observation, now)
+    # If the job's input data has changed, no new node would help.
     verdict = _judge_changed_input(observation, now)
     if verdict is not None:
         return handle_unready_nodes(group, observation, now, verdict)
     chosen = choose_active_nodes(group, now)
     if chosen is not None and chosen != group.spec.nodes:
         for place in group.spec.nodes:
+            # This node cannot reach the others, but looks healthy to the server. Ask not to get it
+            # again.
             if place.index in lost and lost[place.index].must_be_shunned:
                 group = shun_node(group, place, now)
         group = _activate_nodes(group, chosen, now).enter_stage(CoordinatorState.STOPPING, now)
         # Return a decision, so that the next stage gets a new observation. This one still shows
         # the old nodes.
         return GroupDecision(group, (), "LineupChanged", now)
+    # Give up after ``replace_s``, unless the spares that are warming up will be enough.
     expected_size = len(group.spec.nodes) - len(lost) + len(group.membership.spares)
     smallest_size = list_allowed_sizes(group)[-1]
     if chosen is None and waited_s > replace_s and expected_size < smallest_size:
@@ -213,6 +230,9 @@ def _needs_lost_nodes(group: Group, observation: GroupObservation) -> bool:
     """Return whether the network may have cut off several nodes that the newest state needs.
 
     Waiting for them is then better than going back to a checkpoint.
+
+    That takes broken links, more than FEW_STEPS unsaved steps, and no complete step on the
+    remaining nodes.
     """
     membership = group.membership
     # Parity makes up for one node, and draining nodes are not expected back.
@@ -278,9 +298,11 @@ def _activate_nodes(group: Group, chosen: ActiveNodes, now: float) -> Group:
         new_faults = [fault for fault in faults if fault not in incident.message]
         hint = "; ".join(filter(None, (incident.hint, *new_faults)))
         group = amend_incident(group, action=action, action_reason=text, hint=hint)
+    # With an object store, the script's files lie on each node's disk until they are uploaded.
     uses_object_store = "://" in group.spec.storage_url.removeprefix("file://")
     if membership.lost and group.may_hold_state and uses_object_store:
         group = group.with_event(now, EventReason.WORK_SKIPPED, FILES_LOST)
+    # Outgoing nodes that are not lost can hand over state, unless only the copy holder has it.
     with_state = []
     if not group.depends_on_holder:
         with_state = [place for place in outgoing if place.index not in membership.lost]
@@ -327,8 +349,10 @@ def handle_rank_failure(group: Group, now: float, verdict: FailureVerdict) -> Gr
     use that size again. If a node's hardware keeps failing, the attempt ends.
     """
     size = len(group.spec.nodes)
+    # ``last_trained_size`` is None once the current nodes have trained.
     has_just_resized = group.membership.last_trained_size not in (None, size)
     blamed = group.report_of(verdict.rank)
+    # An error of the code on a faulty node is the hardware's.
     if verdict.kind in BY_THE_CODE and blamed and _seems_sick(group, blamed.place):
         drill = verdict.drill or _find_drill(group, [blamed.place])
         verdict = replace(
@@ -338,6 +362,7 @@ def handle_rank_failure(group: Group, now: float, verdict: FailureVerdict) -> Gr
             advice="this node has a fault",
             drill=drill,
         )
+    # The attempt has begun with fewer nodes than requested, and the script may not allow that.
     elif has_started_small(group) and verdict.kind in BY_THE_SCRIPT:
         return end_undersized_group(group, now, f"its script failed: {verdict.evidence}")
     elif has_just_resized and verdict.kind in BY_THE_SCRIPT:
@@ -382,6 +407,7 @@ def _is_persistently_broken(group: Group, place: NodePlace, now: float) -> bool:
         hardware_failures.append(failure)
     if not hardware_failures:
         return False
+    # Don't wait for the monitor if the current failure would end the attempt anyway.
     is_last_try = (
         len(hardware_failures) + 1 >= BUDGET_BY_CLASS[FailureClass.INFRASTRUCTURE].max_same_failures
     )
@@ -415,17 +441,22 @@ def begin_move(
     ``finish_move`` stops them.
     """
     if group.generation.move is None:
+        # The group should save and end, but refuses if that would probably fail.
         if group.membership.should_vacate:
             group = refuse_early(group, observation, now)
-        # No nodes: the group gives up all. None: there is no reason to move.
+        # ``chosen`` is empty if the group gives up all its nodes, and None if it has no reason to
+        # move.
         chosen = (
             () if group.membership.should_vacate else _find_better_nodes(group, observation, now)
         )
+        # Don't begin during a checkpoint task, or once a rank has ended.
         if chosen is None or has_running_task(observation) or any(rank.ended_at for rank in ranks):
             return group, ()
         step = choose_future_step(ranks) if _can_pause(ranks) else None
         how = "ranks get SIGTERM" if step is None else f"ranks pause after step {step}"
         text = f"{_explain_move(group)}, so {how}"
+        # A job that shrinks gives nodes away before it knows that it can train without them, so it
+        # writes a checkpoint first.
         is_shrinking = 0 < len(chosen) < len(group.spec.nodes)
         move = PlannedMove(now, step, save=is_shrinking)
         group = group.with_generation(move=move).with_event(now, EventReason.NODES_CHANGING, text)
@@ -459,8 +490,9 @@ def _find_better_nodes(
     if is_optional and (not group.membership.spares or lacks_snapshot_memory(observation)):
         return None
     chosen = choose_active_nodes(group, now)
-    # Swapping out a node that only seems slow or unreliable must lose no work. If it might, the
-    # swap waits for the next failure.
+    # Swapping out a node that only seems slow or unreliable must lose no work. It might if warnings
+    # cast doubt on resumes (``log.doubts``), or if ranks have no snapshots. The swap then waits for
+    # the next failure.
     is_optional_swap = is_optional and len(chosen or ()) == len(group.spec.nodes)
     if is_optional_swap and (group.log.doubts or not _can_pause(group.ranks)):
         return None
@@ -474,8 +506,8 @@ def finish_move(
 
     Returns None while they still train.
     """
-    # Ranks may pause without a known move: at a rung, or if the previous coordinator died before
-    # it saved its decision.
+    # ``move`` may be None although ranks pause: at a rung, the step where a sweep compares its
+    # jobs, or if the previous coordinator died before it saved its decision.
     move = group.generation.move
     stopped_at = now
     if move is not None and move.step is None:  # the ranks got SIGTERM
@@ -492,6 +524,7 @@ def finish_move(
         pinned_step, _ = find_common_pin(statuses, len(ranks))
         if has_running_task(observation) or pinned_step:  # the checkpoint is not finished yet
             return GroupDecision(group, (), "SavingBeforeShrinking", now + REPEAT_S)
+    # In these cases the attempt saves and ends. Otherwise the ranks restart on the new nodes.
     if group.membership.should_vacate or is_at_rung(group):
         return group.stop_training(CoordinatorState.SAVING, now)
     group = _blame_sick_nodes(group, stopped_at, now)

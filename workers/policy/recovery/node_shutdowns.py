@@ -3,6 +3,11 @@
 The server may be down too, so the group amends the last grant itself. The group moves if other
 nodes are ready soon, or shrinks if it may. Otherwise it saves and ends, as for a preemption: see
 ``preemption``.
+
+A grant is the server's message that says which nodes a group gets and which it should leave
+(``draining``). Its ``vacate`` asks the group to give up nodes: all of them if it is ``whole``. The
+head is Ray's head node, where the coordinator runs. A rank has snapshots if it has called
+``run.restore`` (``restored_at``) and has not stepped down to training without them.
 """
 
 from __future__ import annotations
@@ -42,7 +47,8 @@ def follow_shutdowns(
         copy_holder=membership.copy.granted,
     )
     stopping = {place.index for place in group.members if place.node_id in observation.shutdowns}
-    stopping -= membership.copy.indexes  # ``copy_holders`` deals with those
+    # A machine that only holds a backup copy is not drained. ``copy_holders`` deals with it.
+    stopping -= membership.copy.indexes
     grant = replace(grant, draining=grant.draining | stopping)
     if _list_pressing_shutdowns(group, observation):
         grant = replace(grant, vacate=_choose_vacate(group, observation, grant, now))
@@ -74,6 +80,7 @@ def _choose_vacate(
     """
     shutdowns = _list_pressing_shutdowns(group, observation)
     previous = group.membership.vacate
+    # Don't end yet: the group must first launch from the snapshots of a lost attempt to save them.
     if _awaits_inherited_state(group, observation):
         return grant.vacate
     if previous is not None and previous.whole and previous.urgent:  # that decision is final
@@ -88,6 +95,7 @@ def _choose_vacate(
         return Vacate(why, whole=True, urgent=True)
     if all(now - shutdown.since < GRANT_S for shutdown in shutdowns):
         return grant.vacate  # the server may still grant other nodes
+    # End only if the nodes that remain are too few for any size of the job.
     spares = {spare.place.index for spare in group.membership.spares}
     usable_nodes = {*group.spec.active_indexes, *spares} - grant.draining - group.membership.lost
     smallest_size = list_allowed_sizes(group)[-1]
@@ -127,7 +135,9 @@ def _compute_move_deadline(group: Group, shutdown: NodeShutdown) -> float:
 def must_save_now(group: Group, observation: GroupObservation, now: float) -> bool:
     """Return whether a shutdown should stop the ranks now, without waiting for them to pause.
 
-    It does if they have not begun to train, or if they have snapshots and half of the time is over.
+    This applies only to a group that must save and end, and whose ranks all run. Ranks with
+    snapshots are stopped once half of the shutdown's time is over. Ranks that are still starting
+    are stopped at once, because they have no new steps to lose.
     """
     shutdowns = _list_pressing_shutdowns(group, observation)
     if not shutdowns or not group.membership.should_vacate:
@@ -138,8 +148,11 @@ def must_save_now(group: Group, observation: GroupObservation, now: float) -> bo
     if any(rank.ended_at is not None for rank in ranks):
         return False
     if not any(rank.restored_at for rank in ranks):  # they are starting, or have no snapshots
+        # A script that trains without snapshots needs SIGTERM to save, and new nodes must first get
+        # the state.
         if group.generation.training or group.membership.has_just_changed:
             return False
+        # Ranks that repeat steps without snapshots need SIGTERM too.
         return not must_let_script_save(group, observation)
     has_snapshots = all(rank.restored_at and not rank.has_stepped_down for rank in ranks)
     is_half_over = any(now >= (shutdown.since + shutdown.deadline) / 2 for shutdown in shutdowns)

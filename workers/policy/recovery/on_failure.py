@@ -2,6 +2,9 @@
 
 We charge its budget, record an incident that says what follows, then restart the ranks or end the
 group.
+
+A verdict says what has failed and who is to blame. ``group.recovery`` is the open incident. The
+launcher is the process that forks a node's ranks. A drill is a fault that is injected on purpose.
 """
 
 from __future__ import annotations
@@ -56,8 +59,9 @@ def judge_start_problem(
 ) -> FailureVerdict | None:
     """Return a verdict if a node reports that it cannot get ready, else None.
 
-    The user is to blame for errors in the code, if several nodes all fail with code that has never
-    started before, and if all refuse the job's own new storage. Otherwise other nodes may work.
+    The user is to blame in three cases: a node says so, all of several nodes fail for an unknown
+    reason in a job that has never started, or the job's own new storage refuses all nodes.
+    Otherwise other nodes may work, so the infrastructure is blamed.
     """
     problems = [
         (agent.index, agent.status)
@@ -68,6 +72,7 @@ def judge_start_problem(
         return None
     kinds = [status.problem_kind for _, status in problems]
     has_user_error = FailureClass.USER in kinds
+    # Show the problem that blames the user, if there is one.
     shown_position = kinds.index(FailureClass.USER) if has_user_error else 0
     index, status = problems[shown_position]
     fails_everywhere = len(problems) > 1 and kinds.count(FailureClass.UNKNOWN) == len(
@@ -143,6 +148,8 @@ def find_node_failure(
     """
     if group.membership.lost:
         return lost_node_verdict(group, observation, min(group.membership.lost), now)
+    # An incarnation is one process of an agent. ``group.incarnations`` has those of this
+    # generation.
     restarted = [
         agent
         for agent in observation.agents
@@ -167,7 +174,9 @@ def lost_node_verdict(
     agent = next(agent for agent in observation.agents if agent.index == index)
     loss = find_lost_nodes(group, observation, now)[index]
     evidence = loss.evidence + _describe_activity(group)
-    if loss.must_be_shunned:  # either end of the link may be at fault
+    # The node responds, but cannot reach a neighbor. Either end of the link may be at fault, so the
+    # verdict names no node.
+    if loss.must_be_shunned:
         return FailureVerdict(
             FailureClass.INFRASTRUCTURE,
             FailureCause.NETWORK,
@@ -201,6 +210,7 @@ def _judge_lost_agent(group: Group, agent: AgentObservation, now: float) -> Fail
             "Start Ray with RAY_memory_monitor_refresh_ms=0 on all nodes"
         )
     ranks = agent.status.ranks if agent.status else ()
+    # The drill "agent" marks a rank in the agent's last status before it kills the agent.
     drill = "agent" if any(rank.drill == "agent" for rank in ranks) else None
     return FailureVerdict(
         FailureClass.INFRASTRUCTURE,
@@ -221,6 +231,7 @@ def _judge_broken_link(
     for agent in observation.agents:
         if agent.status is None or agent.status.generation != group.generation.number:
             continue
+        # This is the link because of which the agent has ended its ranks, if any.
         link = agent.status.severed
         if link is not None:
             evidence = (
@@ -253,15 +264,18 @@ def handle_failure(group: Group, now: float, verdict: FailureVerdict) -> GroupDe
     blamed = group.report_of(verdict.rank)
     is_script_error = verdict.kind is FailureClass.USER and not verdict.drill
     if is_script_error and blamed and _may_follow_from_repeat(group, blamed, verdict):
-        # This code may instead fail on half of a file that a crash has left. So the next start
-        # must not skip it without a warning.
+        # The script may have failed only because we made it repeat steps, so it is not charged. But
+        # its code may also fail on half of a file that a crash has left. So the next start must not
+        # skip that code without a warning.
         group = revoke_skip(group, blamed.step or 0)
         return abandon_repeat(group, now, verdict.evidence)
+    # A refusal says why the ranks must not restart. With the outcome LOST, another attempt follows.
     group, refusal = charge_failure(group, now, verdict)
     incident = new_incident(group, verdict, blamed.node_id if blamed else verdict.node, now)
     if refusal:
         action = FollowUp.RELAUNCH if refusal.outcome is Outcome.LOST else FollowUp.STOP
         incident = replace(incident, action=action, action_reason=refusal.explanation)
+    # The script gets a second try, and the incident does not blame it yet.
     elif verdict.kind is FailureClass.USER and group.spec.restart.max_user_errors == "auto":
         incident = replace(
             incident,
@@ -291,6 +305,7 @@ def _may_follow_from_repeat(group: Group, rank: RankReport, verdict: FailureVerd
     if newest_step is None:
         return False
     failures = group.history.failures
+    # The known errors are the last one, and those whose code is meant to run again.
     reruns = [failure for failure in failures if failure.rerun_step is not None]
     known_signatures = {failure.signature for failure in (*failures[-1:], *reruns)}
     is_new_error = shorten_signature(verdict.signature) not in known_signatures
@@ -320,6 +335,7 @@ def handle_unready_nodes(
 
     During a recovery, this belongs to the incident that is open.
     """
+    # The nodes are at fault, so another attempt may work.
     if verdict.kind not in (FailureClass.USER, FailureClass.INTERNAL):
         unready = list_unready_agents(observation)
         blamed_node = None
@@ -337,6 +353,7 @@ def handle_unready_nodes(
             _REASON_BY_START_FAILURE[verdict.cause],
             verdict.evidence,
         )
+    # The code is at fault, so the job fails.
     if group.recovery is not None:
         incident = replace(
             group.recovery.incident, action=FollowUp.STOP, action_reason=verdict.evidence

@@ -26,9 +26,11 @@ def await_outputs(group: Group, observation: GroupObservation, now: float) -> Tr
         return None
     result = observation.outputs
     storage_problem = find_storage_problem(group, observation, needs_writes=True)
+    # Storage works again, so end the wait. The caller decides again with the new state.
     if group.storage_wait is not None and storage_problem is None:
         return replace(group, storage_wait=None)
     if result is None or result.generation != group.generation.number:  # no answer yet
+        # A request to end does not wait for the outputs.
         if group.end is not None:
             return group.enter_stage(CoordinatorState.ENDING, now)
         if storage_problem is not None:

@@ -2,6 +2,11 @@
 
 The newest valid state is used. An older one is used only if the newer ones are damaged, unwanted or
 out of reach, and an event says so.
+
+The catalog is the list of checkpoints in storage, newest first. It is None until it has been read.
+To stage a checkpoint is to copy it into shared memory. To verify a resume, the ranks may restore an
+older step, a base, and repeat the steps up to the order's ``newest_step``. Inherited snapshots are
+those that an earlier attempt has left.
 """
 
 from __future__ import annotations
@@ -50,14 +55,15 @@ STORAGE_S = 60.0  # wait this long for storage that does not respond or cannot r
 def decide_locating(group: Group, observation: GroupObservation, now: float) -> Transition:
     """Find the state to restore: from the nodes' memory if that is the newest, else from storage.
 
-    First all ranks must have stopped, and the nodes must have sorted their snapshots.
+    First the nodes' reports must be reliable: all ranks have stopped, each node knows which ranks
+    it has now, and outdated snapshots of earlier attempts are gone.
     """
     node_failure = find_node_failure(group, observation, now)
     if node_failure is not None:
         return _handle_failed_start(group, observation, now, node_failure)
     if not are_all_ranks_stopped(observation):
         return stop_ranks(group, observation, now)
-    # Don't wait forever for a leaving node.
+    # Nodes that leave the job offer their snapshots too, but we don't wait forever for them.
     awaited_agents = (
         list_state_holders(group, observation)
         if now - group.since < STOP_LIMIT_S
@@ -71,12 +77,16 @@ def decide_locating(group: Group, observation: GroupObservation, now: float) -> 
     if drops:
         return GroupDecision(group, drops, "DroppingStaleSnapshots", now + REPEAT_S)
     newest_in_memory = find_state_in_memory(group, observation)
-    # Skip storage if memory has the newest state. After a lost attempt, we cannot know that.
+    # Skip storage if memory has the newest state. With inherited snapshots we cannot know that,
+    # because the earlier attempt may have stored a newer one.
     knows_storage = not has_inherited(group, observation)
     if knows_storage and newest_in_memory is not None:
         is_current = newest_in_memory.step >= (group.checkpoint_step or 0)
+        # If these snapshots come from a repeat that has not passed its check, the checkpoint is
+        # better.
         if is_current and not is_doubtful_repeat(group, newest_in_memory.step):
             return _launch_from(group, observation, now, newest_in_memory)
+    # Reading the catalog may also show that we must not use the folder, or that the job has ended.
     if observation.refused is not None:
         return close_group(group, now, Outcome.FAILED, Reason.STORAGE_REFUSED, observation.refused)
     ended = observation.run_ended
@@ -118,6 +128,7 @@ def _restore_from_storage(
 
     If there are only damaged ones, the job fails. If there are none, it starts from zero.
     """
+    # Excluded checkpoints have turned out to be damaged in this attempt.
     excluded_urls = group.stored.excluded_urls
     candidates = [
         entry for entry in drop_abandoned(group, catalog) if entry.url not in excluded_urls
@@ -129,6 +140,7 @@ def _restore_from_storage(
         chosen = undamaged[0]
         for damaged in candidates[: candidates.index(chosen)]:
             group = skip_damaged(group, now, damaged)
+        # It is not damaged, but it may be unreadable now, or unsuited to this job.
         if chosen.problem is not None:
             return _handle_rejection(group, observation, now, chosen, ReadCatalog(group.since))
         return _choose_checkpoint(group, chosen).enter_stage(CoordinatorState.STAGING, now)
@@ -167,6 +179,7 @@ def _start_from_zero(
     committed_step = max([group.spec.committed_step, *steps])
     if committed_step:
         where = "storage"
+        # The missing checkpoint is the one of another job that this job starts from.
         if group.spec.origin is not None and not group.stored.checkpoints:
             where = f"storage of {group.spec.origin.source}"
         message = (
@@ -189,6 +202,7 @@ def _choose_checkpoint(group: Group, entry: CatalogEntry) -> Group:
     A base holds a slightly earlier step, from which the ranks repeat and compare. It gets only one
     try, at the start of an attempt with the same number of ranks.
     """
+    # ``bypassed`` is the checkpoint whose base this attempt has tried already.
     is_first_try = group.has_never_trained and group.stored.bypassed is None
     if entry.base is None or not is_first_try or entry.world_size != group.spec.world_size:
         return replace(group, restore=_build_restore_order(group, entry))
@@ -220,6 +234,7 @@ def _handle_rejection(
         return close_group(group, now, Outcome.FAILED, Reason.UNSUITED_CHECKPOINT, why)
     if entry.problem.why is RestoreRejection.NO_ROOM:
         return lose_group(group, now, Reason.NO_ROOM_FOR_CHECKPOINT, why)
+    # Storage cannot read it. Tell the user once, and count STORAGE_S from now.
     if group.away_since is None:
         remedy = (
             "If it cannot be repaired, delete its folder, and KeepStep uses an older checkpoint"
@@ -268,7 +283,9 @@ def decide_staging(group: Group, observation: GroupObservation, now: float) -> T
     problem = min(problems, key=lambda answer: most_certain_first.index(answer.why), default=None)
     is_late = now - group.since > group.spec.timeouts.start_s
     all_answered = len(problem_by_node) == len(observation.agents)
-    if restore.newest_step is not None:  # it is only a base for a verification, and so optional
+    # The checkpoint is only a base, and so optional. If it fails, choose again: a base gets only
+    # one try.
+    if restore.newest_step is not None:
         # After a problem, wait for all answers: a copy in progress would take memory.
         if is_late or (problem is not None and all_answered):
             text = (
@@ -300,6 +317,8 @@ def _launch_from(
     # The previous resume gets its verdict first.
     group = complete_incidents(judge_resume(group, observation, now, is_over=True))
     group, restore = plan_repeat(group, observation, restore, now)
+    # Record the consequences: why newer snapshots are not used, where a rollback ends, the lost
+    # steps, and whether the ranks' copies of the model get mixed without a comparison.
     group = report_lost_state(group, observation, now, restore)
     group = record_rollback_target(group, restore, now)
     group = count_lost_steps(group, restore)
@@ -315,6 +334,7 @@ def _launch_from(
         restore=replace(restore, separates_replicas=group.replicas.will_keep_differing),
     )
     group = begin_resume(group, restore)
+    # ``pending`` means that the nodes must still fetch or verify the state while the ranks start.
     return group if restore.pending else mark_state_ready(group)
 
 
@@ -325,6 +345,7 @@ def _describe_resume(
     recovery = group.recovery
     # Most recoveries need no event here, because their incident says where they resumed.
     is_planned = recovery is None or recovery.incident.cause == FailureCause.SICK_NODE
+    # After a failed fetch (``unfetched``), a planned move comes here again without ``move``.
     if is_planned and (group.generation.move is not None or group.unfetched):
         return _describe_move(group, restore)
     if recovery is None and restore.source == Source.STORAGE:

@@ -1,4 +1,8 @@
-"""PURE: restarts a script that fails on a checkpoint that it may have half-written."""
+"""PURE: restarts a script that fails on a checkpoint that it may have half-written.
+
+That is a checkpoint that the script writes and loads itself. Its fingerprint goes into the
+failure's signature, so that we can count the failures on each one.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +32,7 @@ def blame_checkpoint(
     fingerprint = _find_doubtful_checkpoint(observation)
     if fingerprint is None or verdict.kind != FailureClass.USER:
         return verdict
+    # After a step or an optimizer update, the checkpoint has clearly loaded.
     if any(rank.first_step_at or rank.updates for rank in ranks):
         return verdict
     signature = _SIGNATURE_PREFIX + fingerprint

@@ -3,6 +3,9 @@
 The other rules see only the ranks that train. If its role allows it, a failed rank restarts alone,
 within its generation. That is an incident like any other, and the same budgets pay. Each order
 names the process that it replaces, so a late or repeated one never hits the successor.
+
+A serving rank works for the training ones, like a parameter server. ``ranks`` always means the
+training ranks here.
 """
 
 from __future__ import annotations
@@ -46,7 +49,11 @@ def list_needed_serving_ranks(
 def restart_after_failure(
     group: Group, ranks: tuple[RankReport, ...], now: float, verdict: FailureVerdict
 ) -> Transition:
-    """Restart the blamed rank alone if that is enough, else all ranks."""
+    """Restart the blamed rank alone if that is enough, else all ranks.
+
+    It is enough if the rank's role allows it, no rank has failed that cannot restart alone, the job
+    already trains, the node is healthy, and the budget is not spent.
+    """
     serving = list_needed_serving_ranks(group, ranks)
     independent = (rank for rank in serving if _restarts_alone(rank))
     blamed = next((rank for rank in independent if rank.rank == verdict.rank), None)
@@ -61,8 +68,11 @@ def restart_after_failure(
     if verdict.cause == FailureCause.HARDWARE or blamed.node_index in group.membership.sick:
         return handle_rank_failure(group, now, verdict)
     charged, refusal = charge_failure(group, now, verdict)
-    if refusal is not None:  # drop ``charged``, because that call charges the failure again
+    # Drop ``charged``, because ``handle_rank_failure`` charges the failure again.
+    if refusal is not None:
         return handle_rank_failure(group, now, verdict)
+    # The number tells this incident from others of the same generation. ``advance_rank_restarts``
+    # later sends the order.
     number = group.history.ranks_restarted + 1
     incident = replace(
         new_incident(group, verdict, blamed.node_id, now),

@@ -7,6 +7,10 @@
 Older steps and leaving nodes stay until every node has the step. A step that fails is not a failure
 of the job: it costs no restart budget and blames no node. It cannot repeat, because the step is not
 chosen again.
+
+``group.restore`` is ``pending`` until every node has the step. An agent's status has a ``fetch``
+for as long as its ranks wait. The copy holder is a machine with a backup of the snapshots of a job
+on one node.
 """
 
 from __future__ import annotations
@@ -39,7 +43,8 @@ def await_state(group: Group, observation: GroupObservation, now: float) -> Tran
         if agent.status and agent.status.fetch
     }
     restore = group.restore
-    if restore is None or not restore.pending:  # all nodes have the state
+    # All nodes have the state. Release the ranks that still wait.
+    if restore is None or not restore.pending:
         return _allow_restore(group, now) if fetch_by_node else None
     for index, fetch in fetch_by_node.items():
         if fetch.problem:
@@ -61,7 +66,12 @@ def await_state(group: Group, observation: GroupObservation, now: float) -> Tran
 def _handle_failed_fetch(
     group: Group, restore: RestoreOrder, problem: str, now: float
 ) -> Transition:
-    """Give up on a step that the nodes cannot complete from memory, and try the next best way."""
+    """Give up on a step that the nodes cannot complete from memory, and try the next best way.
+
+    There are three cases: the step was only an older one for verification, it came from the copy
+    holder, or it was the job's newest. In the last case, ``unfetched`` keeps it from being fetched
+    again.
+    """
     if restore.newest_step is not None:  # an older step, chosen only to verify the resume
         return abandon_repeat(group, now, problem)
     # The new node may be at fault, and the holder can still write a checkpoint.
@@ -127,6 +137,7 @@ def _report_source(group: Group, restore: RestoreOrder, from_peers: bool, now: f
 
     ``from_peers``: some node has needed them. That may be unplanned, if it has found damage.
     """
+    # The fetch from other nodes was planned. Otherwise it has repaired damage.
     if restore.source is Source.PEER:
         return group.with_event(
             now,

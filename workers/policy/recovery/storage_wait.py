@@ -3,6 +3,9 @@
 The nodes' probes say so, never an error's text. A wait costs no budget and blames no node. Ranks
 need only a readable folder to restart, unless they have failed while it took no writes.
 ``checkpointing`` begins the wait for a final checkpoint.
+
+``group.storage_wait`` is set during a wait, and ``group.since`` is when the time limits of the
+current stage began to count.
 """
 
 from __future__ import annotations
@@ -43,6 +46,7 @@ def blame_storage(
     """
     has_exited = bool(verdict.exit_code)
     has_hung = verdict.cause == FailureCause.HANG
+    # Storage can cause an error exit or a hang, but not a kill, a GPU fault or a lack of memory.
     if verdict.from_outside or verdict.cause in _NEVER_STORAGE or not (has_exited or has_hung):
         return None
     # Storage that only refuses writes can explain an error, but not a hang.
@@ -53,6 +57,7 @@ def blame_storage(
             for agent in observation.agents
         )
         return GroupDecision(group, (), "ProbingStorage", now + REPEAT_S) if is_probing else None
+    # Open an incident that blames the storage, unless one is open.
     if group.recovery is None:
         evidence = f"{verdict.evidence}, while {problem}"
         storage_verdict = FailureVerdict(
@@ -75,8 +80,12 @@ def await_storage(group: Group, observation: GroupObservation, now: float) -> Tr
     """Hold back the next generation while a node cannot use the storage.
 
     Returns None if storage holds nothing back, so that the rule of the current stage decides.
+
+    The steps are: keep the stage's time limits from running out, end the wait if storage works,
+    begin it if storage fails, and after FREE_NODES_S try to end the attempt.
     """
     wait = group.storage_wait
+    # The stage's own rule deals with a lost agent.
     if list_lost_agents(observation, now):
         return None
     is_saving = group.stage in (CoordinatorState.SAVING, CoordinatorState.FINISHING)
@@ -100,6 +109,7 @@ def await_storage(group: Group, observation: GroupObservation, now: float) -> Tr
         if group.recovery is not None and not group.recovery.incident.hint:
             group = amend_incident(group, hint="the restart had to wait for the storage")
         return group.with_storage_wait(now, problem)
+    # ``fenced`` is the newest generation that can never start again on a node.
     is_stopped = are_all_ranks_stopped(observation) and all(
         agent.status and agent.status.fenced >= group.generation.number
         for agent in observation.agents
@@ -126,6 +136,8 @@ def _free_nodes(
     if not (is_stored or list_nodes_without_storage(group, observation)):
         return None
     group = replace(group, storage_wait=None)
+    # If only some nodes cannot get ready for the first start, blame one, so that the next attempt
+    # avoids it.
     is_node_at_fault = 0 < len(list_unready_agents(observation)) < len(observation.agents)
     if group.has_never_trained and group.stage is CoordinatorState.WARMING and is_node_at_fault:
         verdict = FailureVerdict(

@@ -11,6 +11,10 @@ steps is retired with them. A silent one leaves only if the job would otherwise 
 The server writes the events about holders that come and go.
 
 A holder is not a neighbor for link probes, or a node without ranks could restart the job.
+
+A leaving holder hands its copy to the job (``needs_copy``), and a retired one is being removed.
+``membership.lost`` means here that the training node is lost, and ``has_just_changed`` that its
+replacement has not trained yet.
 """
 
 from __future__ import annotations
@@ -65,6 +69,8 @@ def update_copy_holder(group: Group, observation: GroupObservation, now: float) 
         group = group.with_membership(leaving=(*group.membership.leaving, holder))
         # Steps that could not be fetched get another chance, now that there is a new source.
         return replace(group, unfetched=()).with_copy(is_usable=False)
+    # A holder that must go stays until the training node has answered, which proves that the copy
+    # is not the last state.
     is_dismissed = group.membership.copy.must_go and _has_stopped_sending(observation)
     # If the training node is lost or new, and the copy is not needed, the holder is of no more use.
     if is_dismissed or group.membership.lost or group.membership.has_just_changed:
@@ -80,6 +86,7 @@ def direct_copies(
     It also retires a holder whose copy must never be used.
     """
     holder = group.membership.copy.holder
+    # None makes the training node stop sending.
     target = None
     if holder in group.membership.retired:
         group = _forget_holder(group, now)
@@ -155,6 +162,9 @@ def _update_needed_bytes(group: Group, observation: GroupObservation, now: float
     """Note how much memory a holder needs for two steps, or 0 if the job wants no holder now.
 
     Otherwise the amount never shrinks, so that a restart does not end the copy.
+
+    It wants none if it has several nodes, is a trial of a study, has only just begun, is changing
+    nodes or ending, or must not use its snapshots.
     """
     is_young = group.started_at is None or now - group.started_at < TRAINED_S
     is_changing = (
@@ -174,8 +184,10 @@ def _update_needed_bytes(group: Group, observation: GroupObservation, now: float
 def _appoint_granted_holder(group: Group) -> Group:
     """Make the granted node the holder, if the grant is a new one and the job wants a copy."""
     copy = group.membership.copy
+    # Each appointment has a new index, so a grant with an old index is a repeated one.
     if copy.granted is None or copy.granted.index <= copy.last_index or not copy.bytes:
         return group
+    # ``indexes`` also keeps the earlier holders whose agents are still being removed.
     unreleased = copy.indexes & {place.index for place in group.membership.retired}
     return group.with_copy(holder=copy.granted, indexes=unreleased | {copy.granted.index})
 
@@ -193,9 +205,11 @@ def _judge_holder(
     """
     copy = group.membership.copy
     status = agent.status
+    # Its node is short of memory, or shuts down.
     is_urgent = (
         _get_copy_status(agent).problem is not None or holder.node_id in observation.shutdowns
     )
+    # Without a status, the holder has never answered, and may still be starting.
     max_silence_s = SILENT_S if status else START_S
     is_silent = now - (agent.missing_since or now) > max_silence_s
     problem = _find_problem(observation, agent)
@@ -214,6 +228,7 @@ def _judge_holder(
                 EventReason.NODES_CHANGING,
                 f"node {holder.label} cannot keep a copy of the job's state: {problem}",
             )
+    # It must also go if the server no longer grants it.
     must_go = copy.must_go or has_failed or copy.granted != holder
     has_step = _get_copy_status(agent).step > 0 if status else copy.has_step
     is_usable = has_step and _is_responding(agent) and not (must_go or group.membership.needs_copy)
@@ -258,10 +273,13 @@ def _is_copy_needed(
         )
     if group.membership.has_just_changed:  # the training node is new, and lacks the state
         return True
-    if list_lost_agents(observation, now):  # a restart waits for the next agent, but a save may not
+    # The training node has lost its agent. A restart waits for the next agent, but a save may not
+    # be able to.
+    if list_lost_agents(observation, now):
         return group.stage in _SAVING_STAGES
     if not are_all_ranks_stopped(observation):
         return False
+    # The training node is intact and has listed its snapshots, so compare the steps.
     return _get_copy_status(agent).step > max(_find_own_step(group, observation), stored_step)
 
 
@@ -301,7 +319,8 @@ def _forget_holder(group: Group, now: float) -> Group:
     copy = group.membership.copy
     assert copy.holder is not None
     membership = group.membership
-    # The state is nowhere else if the training node is lost, or is new and has no node to ask.
+    # The state is nowhere else if the training node is lost. The same holds if a replacement is
+    # about to choose its state, and no leaving node has it.
     is_choosing = membership.has_just_changed and group.stage in _CHOOSES_STATE
     lacks_other_source = bool(membership.lost) or (is_choosing and not membership.leaving)
     if (

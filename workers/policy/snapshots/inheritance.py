@@ -3,6 +3,9 @@
 A step number does not identify a state: after a rollback, the job trains the same steps again. So
 each node reports its ``SnapshotLineage``. The newest one wins. A node that missed only that restart
 keeps the steps up to the restored one. Any other node keeps nothing.
+
+A lineage has the (attempt, generation) that made the node's snapshots, and the ``parent``
+generation from which that one has restored.
 """
 
 from __future__ import annotations
@@ -45,6 +48,8 @@ def drop_stale_snapshots(group: Group, observation: GroupObservation) -> tuple[D
     if is_inherited and newest.generation < _find_oldest_valid_generation(group, observation):
         # The job has moved on since even the newest snapshots, so all go.
         return tuple(DropSnapshots(stale, successor=None) for stale in generation_ids)
+    # Nodes at the newest generation keep all. Nodes at its parent keep the steps that it has
+    # restored.
     parents = {lineage.parent for lineage in lineages if lineage.generation == newest.generation}
     return tuple(
         DropSnapshots(stale, successor=newest if stale in parents else None)
@@ -61,6 +66,8 @@ def _find_oldest_valid_generation(group: Group, observation: GroupObservation) -
     checkpoints = [
         entry for entry in observation.catalog or () if f"/{group.spec.job_id}/" in entry.url
     ]
+    # A checkpoint shows that its generation has run. If it is abandoned, that generation is invalid
+    # too.
     from_checkpoints = [
         (entry.attempt, entry.generation + 1 if entry.abandoned else entry.generation)
         for entry in checkpoints

@@ -8,6 +8,10 @@ of the old ranks.
 
 Unverified parts count as valid. ``workers.policy.recovery.state_wait`` handles the case that they
 are not.
+
+A slot holds a snapshot of a rank on that rank's own node, and an agent reports its slots as
+``holdings``. A copy is a snapshot anywhere else. A parity file has the XOR of stripes of several
+ranks' own parts. A restore is ``pending`` if nodes must still fetch or verify parts.
 """
 
 from __future__ import annotations
@@ -65,11 +69,14 @@ def find_state_in_memory(
             continue
         parts = locations[step, world_size]
         has_fetch_failed = step in group.unfetched
-        # After a failed fetch, a step is usable only if it needs no more verification.
+        # Each rank has its whole snapshot. But if fetching this step has failed before, it is
+        # usable only if it needs no more verification.
         if len(parts.complete_ranks) == current_size and not (
             parts.has_unverified and has_fetch_failed
         ):
             return RestoreOrder(Source.MEMORY, step, pending=parts.has_unverified)
+        # Other nodes or parity can supply the rest. The order has a ``world_size`` only after a
+        # resize.
         if not has_fetch_failed and not _find_missing_ranks(group, parts, world_size):
             return RestoreOrder(
                 Source.PEER,
@@ -96,6 +103,7 @@ def find_older_states(
         if agent.status
         for snapshot in agent.status.holdings
     }
+    # After a failed fetch, don't try for an older state.
     if (
         group.unfetched
         or locations[newest.step, current_size].complete_ranks != ranks_with_snapshots
@@ -121,6 +129,10 @@ def plan_fetches(group: Group, observation: GroupObservation) -> dict[int, tuple
     """Return by node the snapshots that it must complete for the restore, with their sources.
 
     Leaves out the nodes that are done.
+
+    There are three cases: after a resize, the nodes share out the old ranks. Otherwise each node
+    completes its own ranks. If these go back to an older step to verify the resume, it completes
+    both steps.
     """
     restore = group.restore
     spec = group.spec
@@ -211,7 +223,8 @@ def _make_fetch_planner(
         if local_rank in replicas_by_local_rank:
             home = active_nodes[position % len(active_nodes)]  # the job may have shrunk
             shared_sources = replicas_by_local_rank[local_rank].nearest(home)
-        # It has a slot, which cannot be the source of its own repair.
+        # The rank has a slot with this step. That slot is what gets repaired, so it cannot be a
+        # source.
         if rank in parts.ranks_with_own_part:
             shared_sources = tuple(
                 holder
@@ -235,7 +248,7 @@ def _assign_old_ranks(
     """
     active_nodes = group.spec.active_indexes
     per_node = group.spec.resources.processes_per_node
-    # A node keeps what it has.
+    # First, each node keeps the copies that it has.
     copies = {agent.index: agent.status.copies for agent in observation.agents if agent.status}
     assigned = {
         node: {
@@ -245,8 +258,8 @@ def _assign_old_ranks(
         }
         for node in active_nodes
     }
-    # It needs the shared part of each local rank. It gets the missing ones with the ranks of the
-    # old node that was nearest to its own position.
+    # Second, each node needs the shared part of each local rank. For a missing one, it takes that
+    # local rank of the old node that was nearest to its own position.
     old_node_count = world_size // per_node
     for position, node in enumerate(active_nodes):
         old_position = position * old_node_count // len(active_nodes)
@@ -254,8 +267,8 @@ def _assign_old_ranks(
         for local_rank in range(min(per_node, world_size)):
             if local_rank not in covered:
                 assigned[node][old_position * per_node + local_rank] = True
-    # The other ranks are dealt out. That goes by their number alone, because some nodes may be done
-    # when others get their order.
+    # Third, deal out the remaining ranks. That goes by their number alone, so that it does not
+    # change if some nodes are done before others get their order.
     for rank in sorted(set(range(world_size)).difference(*assigned.values())):
         assigned[active_nodes[rank % len(active_nodes)]][rank] = False
     return assigned
@@ -281,7 +294,8 @@ def report_lost_state(
     )
     if step is None or not missing_ranks_by_step[step]:  # if a fetch has failed, its event says why
         return group
-    # Ranks that have a snapshot of another step only lag behind.
+    # Name the ranks without any snapshot, if there are some. Those with one of another step only
+    # lag behind.
     without_snapshot = set(missing_ranks_by_step[step]).difference(
         *(parts.complete_ranks for parts in locations.values())
     )
@@ -365,6 +379,7 @@ def _locate_parts(
                 parts.has_unverified = True
             if snapshot.valid:
                 parts.complete_ranks.add(snapshot.rank)
+            # A snapshot with one damaged part can still supply the other.
             if snapshot.own_valid:
                 parts.ranks_with_own_part.add(snapshot.rank)
                 parts.port_by_rank[snapshot.rank] = agent.status.inbox
@@ -402,6 +417,8 @@ def _find_missing_ranks(group: Group, parts: _PartLocations, world_size: int) ->
         for rank in incomplete
         if rank not in parts.ranks_with_own_part and rank not in parts.own_sources
     }
+    # A rank is missing if its own part is nowhere and parity cannot rebuild it, or if no node has
+    # the shared part of its local rank.
     rebuildable = plan_rebuilds(parts.parity, parts.port_by_rank, without_own_part)
     without_own_part.difference_update(rebuildable)
     needs_shared_part = not group.spec.roles  # ranks with roles share no state
@@ -472,6 +489,7 @@ def plan_rebuilds(
                 usable_files[rank, len(ranks)].setdefault(stripe, (node, ranks))
     plans = {}
     for (rank, stripe_count), file_by_stripe in usable_files.items():
+        # A rank can be rebuilt only if each of its stripes can.
         if len(file_by_stripe) != stripe_count:
             continue
         files = [file_by_stripe[stripe] for stripe in range(stripe_count)]

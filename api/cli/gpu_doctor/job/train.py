@@ -37,16 +37,18 @@ def hash_weights(model: nn.Module) -> str:
 
 
 def inject_fault(fault: str, device: torch.device) -> None:
+    """Fail on the GPU for "assert". For "kill" and "hang", wait for the doctor to inject it."""
     if fault == "assert":
         # The index lies on the GPU, so only the kernel can check it. The error surfaces later, as
         # it does in real scripts.
         torch.zeros(4, device=device)[torch.tensor([4], device=device)]
-    # Wait for the drill, while the other ranks wait in the next all-reduce.
+    # Meanwhile, the other ranks wait in the next all-reduce.
     while fault in ("kill", "hang"):
         time.sleep(0.1)
 
 
 def main(state_bytes: int, visibility_variable: str, fault: str) -> None:
+    """Train, and report this rank's GPU, its weights, and how long a snapshot stalls a step."""
     torch.use_deterministic_algorithms(True)
     run = keepstep.start()
     report_values(
@@ -55,6 +57,7 @@ def main(state_bytes: int, visibility_variable: str, fault: str) -> None:
         else os.environ[visibility_variable].split(",")[run.device.index]
     )
     torch.manual_seed(run.rank)
+    # Size the square layers so that the weights and the optimizer's state fill ``state_bytes``.
     width = math.isqrt(state_bytes // BYTES_PER_WEIGHT // LAYERS)
     layers = [
         nn.Sequential(
@@ -67,7 +70,7 @@ def main(state_bytes: int, visibility_variable: str, fault: str) -> None:
     run.restore(model=model, optimizer=optimizer)
     stalls_s = []
     while run.steps < STEPS:
-        # Only the first generation gets the fault, so that the restarted job can finish.
+        # Only the first start (generation 0) gets the fault, so that the restarted job can finish.
         if run.steps == STEPS // 2 and os.environ["KEEPSTEP_GENERATION"] == "0":
             report_values(halfway=hash_weights(model))
             if run.rank == run.world_size - 1:
@@ -78,6 +81,7 @@ def main(state_bytes: int, visibility_variable: str, fault: str) -> None:
         loss.backward()
         optimizer.step()
         torch.accelerator.synchronize()  # so that the step's own work does not count as stall
+        # ``run.step`` takes a snapshot of the state, so its duration is the stall.
         began = time.perf_counter()
         run.step(loss=loss)
         stalls_s.append(time.perf_counter() - began)

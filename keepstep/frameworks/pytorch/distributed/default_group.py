@@ -26,10 +26,12 @@ def create_group(device: torch.device, launched: bool) -> KeyValueStore:
     if launched and "MASTER_ADDR" in os.environ:
         store, rank, world_size = next(dist.rendezvous("env://"))
     else:
+        # The script runs alone, so a store in this process is enough.
         store = dist.HashStore()
         rank = 0
         world_size = 1
-    if "KEEPSTEP_SHM" in os.environ:  # an agent watches this rank, so the job's limits apply
+    # If an agent watches this rank, the job's time limits replace the store's timeout.
+    if "KEEPSTEP_SHM" in os.environ:
         store.set_timeout(NEVER)
     backend = dist.get_default_backend_for_device(device)
     dist.init_process_group(backend, store=store, rank=rank, world_size=world_size)
@@ -44,12 +46,16 @@ def _serve_cpu_tensors() -> None:
 
     We do not ask for the backend "cpu:gloo,cuda:nccl": libraries would not recognize NCCL in it.
     """
+    # gloo connects each pair of ranks at every restart, which takes too long in a large job.
     if dist.get_world_size() <= MAX_GLOO_RANKS:
         CPU_COLLECTIVES.check(ProcessGroup=dist.ProcessGroup)
+        # Create a separate gloo group, and register its backend for the default group's CPU.
         gloo = dist.new_group(backend="gloo", group_desc="cpu")._get_backend(CPU)
         default_group = cast(dist.ProcessGroup, dist.group.WORLD)
         default_group._register_backend(CPU, dist.ProcessGroup.BackendType.GLOO, gloo)
-        gloo.barrier().wait()  # the flight recorder knows a member only after its first collective
+        # We diagnose hangs with PyTorch's flight recorder, which knows a rank as a member of a
+        # group only after its first collective there.
+        gloo.barrier().wait()
     elif dist.get_rank() == 0:
         remedy = (
             "If you need that, pass them to a group from "

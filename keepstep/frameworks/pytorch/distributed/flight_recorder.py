@@ -4,6 +4,9 @@ On GPUs there is no other sign: a waiting rank looks busy. A thread in the rank 
 main thread may be the one that waits. The agent writes a query into a pipe and reads the answer
 from a file, both in shared memory. A rank that does not answer within ANSWER_S is skipped, and that
 proves nothing. Agents import this module, so it must not import torch.
+
+A recorder's dump has "counters" for each process group, such as the numbers of its last enqueued
+and its last completed collective. On request, it also has an "entry" for each recent collective.
 """
 
 from __future__ import annotations
@@ -72,8 +75,9 @@ def answer_questions(shm: Path, rank: int) -> None:
 def _answer_all(question: Path, answer: Path) -> None:
     """Answer each query from the pipe ``question`` in the file ``answer``, forever.
 
-    Read the recorders' entries only while no collective begins or ends. That queries the device,
-    which would break the capture of a CUDA graph.
+    Each answer repeats the query's token, and says for how long the counters have stood still. Only
+    after STILL_S does it also say where the rank waits. That needs the recorders' entries, and
+    reading them queries the device, which would break a running capture of a CUDA graph.
     """
     last_counters = None
     last_change_time = 0.0
@@ -119,7 +123,8 @@ def _read_entries(has_unfinished: bool) -> Json:
     # the one with the most reserved memory.
     if has_unfinished and torch.cuda.is_initialized():
         torch.cuda.set_device(max(range(torch.cuda.device_count()), key=torch.cuda.memory_reserved))
-    # Autograd's threads work for the main thread. Python knows them only as dummies.
+    # The rank does not wait for the collectives of background threads. Autograd's threads are not
+    # among those, because they work for the main thread. Python knows them only as dummies.
     background_threads = [
         thread
         for thread in threading.enumerate()
@@ -147,17 +152,20 @@ def summarize_dumps(dumps: Collection[Json], background: Collection[str] = ()) -
         for entry in dump.get("entries", ()):
             if entry["is_p2p"]:
                 continue
+            # The name looks like "nccl:all_reduce".
             backend, _, _ = entry["profiling_name"].partition(":")
             group = f"{backend} group {entry['process_group'][0]}"
             number = entry["collective_seq_id"]
             entered[group] = number
+            # PyTorch "retires" an entry once it no longer watches that collective.
             is_finished = (
                 entry["retired"]
                 or entry["state"] == "completed"
                 or not _has_unfinished_collective(dump["pg_status"][str(entry["pg_id"])])
             )
             if is_finished:
-                # Drop earlier entries too: the parts of a coalesced collective never retire.
+                # Then the group's earlier collectives have finished too. We cannot rely on their
+                # own entries, because the parts of a coalesced collective never retire.
                 unfinished.pop(group, None)
             elif entry.get("thread_id") not in background:
                 unfinished.setdefault(group, {})[number] = entry | {"group": group}
@@ -184,7 +192,7 @@ def ask_ranks(shm: Path, ranks: Collection[int]) -> dict[int, Json]:
 
     Ranks that do not answer are left out. ``still_s`` says for how long at least no collective has
     begun or ended there. From STILL_S on, the answer also has the result of ``summarize_dumps``.
-    Ranks look only when asked, so ask twice.
+    A rank compares its counters only when it is asked, so it takes two calls to see a standstill.
     """
     token = uuid.uuid4().hex
     listening_ranks = {
@@ -195,7 +203,8 @@ def ask_ranks(shm: Path, ranks: Collection[int]) -> dict[int, Json]:
     while len(answers) < len(listening_ranks) and time.monotonic() < deadline:
         time.sleep(0.01)
         for rank in listening_ranks - answers.keys():
-            with contextlib.suppress(OSError, ValueError):  # release 0.1 answers with a list
+            # The file may not exist yet, or be invalid: a rank of release 0.1 answers with a list.
+            with contextlib.suppress(OSError, ValueError):
                 answer = asdict(
                     read_rank_json(NodeFiles(shm).collective_answer(rank), CollectiveAnswer)
                 )

@@ -22,7 +22,8 @@ def wait_until_idle() -> None:
     deadline = time.monotonic() + LIMIT_S
     previous_states: list[str] = []
     while (states := _read_gloo_thread_states()) and time.monotonic() < deadline:
-        # None may be running ("R") twice in a row: a thread also sleeps while it waits for the GIL.
+        # Demand two equal readings without a running ("R") thread. One is not enough, because a
+        # thread also sleeps while it waits for the GIL.
         if states == previous_states and "R" not in states:
             return
         previous_states = states

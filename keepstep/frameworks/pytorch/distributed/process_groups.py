@@ -1,9 +1,10 @@
 """Hooks into the creation of PyTorch's process groups, also in scripts that never import KeepStep.
 
-Importing this module installs the hook. Each gloo group opens a port, and takes whoever connects
-first for the rank that it expects. The group sends nothing before the script gets it, so that is
-the moment to check for untrusted peers. A group on an accelerator also gets what proves its hangs.
-PyTorch has no public hook.
+Importing this module installs the hook. Each gloo group opens a port, and assumes that whoever
+connects first is the rank that it expects. The group sends nothing before the script gets it, so
+that is the moment to check for untrusted peers: processes outside the job. For a group on an
+accelerator, we also turn on PyTorch's flight recorder, which shows in which collective a rank
+hangs. PyTorch has no public hook.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from keepstep.patches.pytorch import FLIGHT_RECORDER, GROUP_GUARD, MISSING_GPUS,
 
 
 def watch_collectives(world_size: int) -> None:
-    """Tell the agent where this rank waits.
+    """Set up the flight recorder, and start the thread that tells the agent where this rank waits.
 
     Does nothing outside of a job, or if the job's ranks are not the ``world_size`` members.
     """
@@ -40,15 +41,21 @@ def watch_collectives(world_size: int) -> None:
     # Newer versions record by default, and warn about this variable.
     if not hasattr(torch._C._distributed_c10d, "_dump_fr_trace_json"):
         os.environ.setdefault("TORCH_NCCL_TRACE_BUFFER_SIZE", "2000")
-    # Only this shows that a GPU has reached a collective. With a single queue, its events keep
-    # collectives from overlapping with kernels.
+    # Only NCCL's timing events show that a GPU has reached a collective. But leave them off if the
+    # job limits the GPU to one hardware queue. There, they would keep collectives from overlapping
+    # with kernels.
     if not any(os.environ.get(vendor.hardware_queues_variable) == "1" for vendor in VENDORS):
         os.environ.setdefault("TORCH_NCCL_ENABLE_TIMING", "1")  # each new group reads it
     answer_questions(Path(shm), int(os.environ["KEEPSTEP_RANK"]))
 
 
 def _create_group(original: Any, *args: Any, **options: Any) -> Any:
-    """Wrap torch's ``_new_process_group_helper``, which returns a new group and its store."""
+    """Wrap torch's ``_new_process_group_helper``, which returns a new group and its store.
+
+    Before the group exists, set up the flight recorder, and hide the store's keys from an earlier
+    default group of the job. Afterward, cut untrusted peers, and note whether the user has chosen
+    the timeout, because we replace only default ones.
+    """
     call = inspect.signature(original).bind(*args, **options)
     arguments = call.arguments
     FLIGHT_RECORDER.attempt(_watch_accelerator, arguments["backend"], arguments["group_size"])
@@ -79,6 +86,7 @@ def _hide_old_keys(store: dist.Store | None, rank: int) -> dist.Store | None:
     with contextlib.suppress(RuntimeError):
         join_count = store.add(f"keepstep/joins/{rank}", 1)
         if join_count > 1:
+            # Each rank has joined equally often, so all arrive at the same prefix.
             return dist.PrefixStore(f"join-{join_count}", store)
     return store
 

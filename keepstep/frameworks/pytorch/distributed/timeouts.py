@@ -33,6 +33,7 @@ def note_timeout(group: Any, timeout: timedelta | None) -> None:
     """Remember whether the user has chosen the timeout. Call it while the group is created."""
     if not isinstance(group, dist.ProcessGroup):  # this rank is not a member
         return
+    # transformers and DeepSpeed pass their own copy of PyTorch's default, so compare by value.
     is_trainers_default = timeout == dist.constants.default_pg_timeout and any(
         name in sys.modules for name in TRAINERS
     )
@@ -46,11 +47,13 @@ def lift_timeouts(device: torch.device) -> None:
     """Replace the default timeout of all present and future groups."""
     c10d: Any = dist.distributed_c10d
     TIMEOUTS.check(distributed_c10d=c10d)
+    # Future groups read these two defaults.
     TIMEOUTS.replace(c10d, default_pg_timeout=NEVER, default_pg_nccl_timeout=NEVER)
-    # NCCL's monitor aborts a rank whose watchdog is blocked for 8 minutes. A CUDA call that waits
-    # for a collective can block it.
+    # NCCL's monitor aborts a rank whose watchdog is blocked for 8 minutes, and a CUDA call that
+    # waits for a collective can block it. So turn the monitor off, unless the user has set a limit.
     if "TORCH_NCCL_HEARTBEAT_TIMEOUT_SEC" not in os.environ:
         os.environ.setdefault("TORCH_NCCL_ENABLE_MONITORING", "0")
+    # Now change the groups that exist already.
     for group, (_, store) in c10d._world.pg_map.items():
         if group in _groups_with_user_timeout:
             continue
@@ -58,7 +61,8 @@ def lift_timeouts(device: torch.device) -> None:
             # The group may have no backend for this device, or one without a timeout.
             with contextlib.suppress(AttributeError, RuntimeError):
                 backend = group._get_backend(torch.device(device_type))
-                # The hook does not see groups that were split off another.
+                # Check the value too. Our hook does not see a group that was split off another, so
+                # the set above may lack one with the user's timeout.
                 if backend.options._timeout in _default_timeouts():
                     backend._set_default_timeout(NEVER)
                     store.set_timeout(NEVER)  # the first collective waits there for rank 0

@@ -1,6 +1,9 @@
 """Makes a loader from ``accelerator.prepare`` a part for ``run.restore``.
 
-It resumes like the loader of a trainer.
+It resumes like the loader of a trainer. A ``DataPosition`` counts the batches of the epoch in
+``taken``, and skips them after a restart. A ``BatchTracker`` tells which batch training has
+reached, because a prefetcher may have fetched further ones. A "native" state is one that accelerate
+has saved without KeepStep. accelerate resumes from that by itself.
 """
 
 from __future__ import annotations
@@ -69,20 +72,28 @@ class PreparedPosition(LoaderPosition):
         """
         tracker = self.tracker
         position = self._position
+        # Remember the state before the first batch of this pass.
         self._state_by_batch[tracker.handed_out] = self._current_state()
+        # Unless this pass resumes, it begins a new epoch, even if the script left the last one
+        # early.
         if not self._loaded_state:
             position.taken = 0
         self._was_read_before_restore = False
+        # Iterating over ``self`` runs accelerate's own ``__iter__``. Its ``iteration`` is the
+        # epoch.
         batches = (
             iter(self)
             if self._has_native_state
             else position.batches(self, [self._loader], self._loader.iteration)
         )
-        with isolate_worker_seeds():  # the first batch starts the workers
+        # The first batch starts the workers. Persistent ones draw their seed only once per process,
+        # so that draw must not move the restored generators.
+        with isolate_worker_seeds():
             first = iter(list(islice(batches, 1)))
         self._loaded_state = None
         for batch in chain(first, batches):
             self._is_last_batch = self._loader.end_of_dataloader
+            # Keep a state for each batch that a prefetcher may still hold, and drop older ones.
             self._state_by_batch = {
                 number: state
                 for number, state in self._state_by_batch.items()
@@ -98,7 +109,9 @@ class PreparedPosition(LoaderPosition):
         tracker.end()
 
     def is_between_epochs(self) -> bool:
+        """Return whether training has used none or all of the current epoch's batches."""
         lagging = self._lagging_state()
+        # The loader is ahead of training, so judge by its state after training's last batch.
         if lagging:
             return lagging.get("taken") == 0
         is_inside_epoch = self._position.taken or self._has_native_state
@@ -121,9 +134,11 @@ class PreparedPosition(LoaderPosition):
         """Return the state after the newest batch that the loader has produced."""
         if self._has_native_state:
             return dict(type(self._loader).state_dict(self._loader))
+        # No pass has begun since the restore, so the loaded state still holds.
         if self._loaded_state:
             return self._loaded_state
         state = self._position.state_dict(self._is_last_batch)
+        # accelerate counts an epoch only when the loop asks for a batch after the last one.
         epoch = self._loader.iteration + 1 if self._is_last_batch else self._loader.iteration
         return state | {"epoch": epoch}
 
@@ -133,6 +148,7 @@ class PreparedPosition(LoaderPosition):
         return dict(self._lagging_state() or self._current_state())
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Load a state from ``state_dict``, or a native one. The next pass resumes from it."""
         self._has_native_state = "taken" not in state  # accelerate has saved it, not we
         self._is_last_batch = False
         if self._has_native_state:
@@ -140,6 +156,8 @@ class PreparedPosition(LoaderPosition):
         else:
             self._position.load_state_dict(state)
             self._loader.iteration = state["epoch"]
+            # Snapshots save this until the pass begins. If it is from an untrusted checkpoint, the
+            # mark keeps a restart from trusting it.
             self._loaded_state = state | self._position.import_mark()
 
 

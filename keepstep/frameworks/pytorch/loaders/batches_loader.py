@@ -64,6 +64,7 @@ class BatchesLoader:
         self._loader: DataLoader[Any] = DataLoader(
             wrapped_dataset,  # type: ignore[arg-type]  # any object with __getitems__ works
             batch_sampler=_BatchSampler(position),
+            # With its own generator, the loader draws nothing from the global one.
             generator=torch.Generator().manual_seed(0),
             **options,
         )

@@ -4,7 +4,13 @@ and transformers.
 A DataLoader has no position that we could save. So we save the random generators as they were when
 the epoch began. After a restart they give the same order again, and we skip the batches that were
 used, if possible without loading them. We always load the last few, because trainers fetch ahead,
-and because the last one shows whether the data is the same as before. For streams, see ``seeker``.
+and because the last one shows whether the data is the same as before. That is the "replay".
+
+A loader without sample indices goes through ``seeker``. It seeks to an "anchor": a saved state of
+the dataset before some batch. A "persistent" dataset has a state that carries over between epochs.
+"Imported" state comes from a path or from another project, so it must not unpickle arbitrary
+objects. ``LOADER`` is torchdata's StatefulDataLoader. ``DISPATCHER`` is accelerate's loader in
+which rank 0 reads for all ranks.
 """
 
 from __future__ import annotations
@@ -114,6 +120,7 @@ class DataPosition:
         The caller must set ``taken`` to 0 once the epoch has ended.
         """
         self._warn_about_unsafe_loaders(loaders)
+        # Only now do we know the loaders, so only now can their own generators be restored.
         self._generators = {
             path: generator
             for i, loader in enumerate(loaders)
@@ -124,17 +131,19 @@ class DataPosition:
         self.seed = [torch.initial_seed(), self._run.rank, epoch]
         resumes_midway = self.taken and self._rng_states
         if not resumes_midway:
+            # A new epoch begins. No batch has been read, so all three random states are equal.
             self._rng_states = [self._get_rng_state()] * 3
             self._expected_checksum = None
             self._seeker = LoaderSeeker()
         self._track_persistent_dataset(find_persistent_dataset(loaders[0]))
 
         numbered_batches = self._read_numbered_batches(source, loaders)
-        if self.taken:
+        if self.taken:  # a restart: get past the batches that training has used
             with self._run.phase("restore"):
                 self._replay(numbered_batches, epoch)
         before_batch = self._get_rng_state()
         for _, batch in numbered_batches:
+            # A snapshot saves a checksum of this sample, which a replay compares.
             self._last_batch_sample = list(_sample_batch(batch))
             self.taken += 1
             # Keep the state before the epoch, and shift those before the last two batches.
@@ -164,6 +173,7 @@ class DataPosition:
 
         ``dataset`` is the result of ``find_persistent_dataset``, and may be None.
         """
+        # Only ``load_state_dict`` leaves a state without its dataset.
         has_restored_state = (
             self._persistent_dataset is None and self._dataset_state_at_epoch_start is not None
         )
@@ -181,10 +191,13 @@ class DataPosition:
         self, source: Iterable[Any], loaders: Sequence[Any]
     ) -> Iterator[tuple[int, Any]]:
         """Yield the batches that are not skipped, with their numbers in the epoch, from 1 on."""
+        # A generator that appears only with the first batch is too late for a restart to restore
+        # it. Compare before and after, to warn about that.
         generators_before_start = _find_data_generator_paths(loaders)
         with self._skip_used_batches(loaders):
             numbered = enumerate(source, self.skipped + 1)
-            first = list(islice(numbered, 1))  # some loaders only start now
+            # Read one batch inside the context, because some loaders only start then.
+            first = list(islice(numbered, 1))
         for path in _find_data_generator_paths(loaders) - generators_before_start:
             warn_state_lost(
                 self._run,
@@ -192,13 +205,20 @@ class DataPosition:
                 "Create it in __init__, not at the first batch",
             )
         if first:
-            yield first.pop()
+            yield first.pop()  # ``pop``, so that the list does not keep the batch alive
             yield from numbered
 
     def _skip_used_batches(self, loaders: Sequence[Any]) -> AbstractContextManager[Any]:
-        """Return a context in which the loader starts without its used batches. Set ``skipped``.
+        """Return a context in which the loader starts without its used batches.
 
-        That works only for a single loader of a known kind. Others have to read those batches.
+        Set ``skipped`` to their number, without the last few, which the replay needs. There are
+        three cases:
+
+        - With several loaders, or one of an unknown kind, we skip nothing. The replay reads all
+          used batches.
+        - If a sampler decides the batches, we wrap it to leave out the used indices. It also seeds
+          the workers for each batch.
+        - Otherwise the seeker skips them. Then nothing seeds persistent workers, so we warn.
         """
         outer = loaders[0]  # it may be a wrapper from accelerate
         loader = outer.base_dataloader if _is_known_wrapper(outer) else outer
@@ -220,6 +240,7 @@ class DataPosition:
                 )
             return self._seek_or_read_ahead(outer, loader) if can_skip else nullcontext()
 
+        # Our seeds reach a worker's global generators, but not those in its dataset or collator.
         if loader.num_workers:
             for path in _find_data_generator_paths(loaders):
                 warn_state_lost(
@@ -239,9 +260,11 @@ class DataPosition:
         """
         kept = 0  # the first batches of the epoch, which are needed although they were used
         if isinstance_by_name(outer, DISPATCHER):
-            # Rank 0 reads for all ranks, and fills up the epoch's last batch from the first one.
+            # Only rank 0 reads. It fills up the epoch's last batch with samples from the first one,
+            # so it must read that first one again.
             if outer.state.process_index:
                 return nullcontext()
+            # Rank 0 either reads one batch for all ranks, or joins one batch for each rank.
             reads_one_batch_for_all = outer.split_batches or getattr(outer, "submesh_tp", None)
             self._loader_batches_per_batch = (
                 1 if reads_one_batch_for_all else outer.state.num_processes
@@ -257,6 +280,7 @@ class DataPosition:
         def iterate(original_iter: Any, instance: Any) -> Any:
             return seek(instance, original_iter) if instance is loader else original_iter(instance)
 
+        # Python looks up ``__iter__`` on the class, so we wrap it there, for this loader only.
         defining_class = next(base for base in type(loader).__mro__ if "__iter__" in vars(base))
         return SKIP_BATCHES.wrap(defining_class, __iter__=iterate)
 
@@ -270,6 +294,10 @@ class DataPosition:
         """Read and drop the used batches, with the random states that they had before the restart.
 
         Warn if the last of them differs from the saved checksum.
+
+        ``_rng_states`` has three states: before the epoch, before the second to last used batch,
+        and before the last one. Afterward, training continues with the random state that it has
+        now.
         """
         current_rng_state = self._get_rng_state()
         self._set_rng_state(self._rng_states[0])  # so the epoch gets the same order
@@ -317,12 +345,15 @@ class DataPosition:
         """
         taken = 0 if has_ended else self.taken
         anchor = self._advance_anchor()
+        # Inside an epoch, a restart begins with the dataset as it was at the epoch's start.
         if taken or self._persistent_dataset is None:
             dataset_state = self._dataset_state_at_epoch_start
         else:  # between epochs, the next one starts from the current state
             dataset_state = copy_dataset_state(self._persistent_dataset)
         return {
             "taken": taken,
+            # The random states that a replay needs, and then the loaders' own generators now.
+            # Before the first pass, we only have their restored states.
             "marks": list(self._rng_states),
             "own": self._restored_generator_states or self._generator_states(),
             "checksum": self._checksum(),
@@ -344,8 +375,10 @@ class DataPosition:
         self._rng_states = state["marks"]
         self._restored_generator_states = state["own"]
         self._expected_checksum = state["checksum"]
+        # This restore may load imported state, or a snapshot that still carries ``import_mark``.
         self._is_imported = SOURCES.is_imported or "imported" in state
         self._seeker = LoaderSeeker(state.get("anchor"), self._is_imported)
+        # A state without its dataset tells ``_track_persistent_dataset`` to load that state.
         self._persistent_dataset = None
         self._dataset_state_at_epoch_start = state.get("dataset")
 
@@ -478,6 +511,8 @@ def isolate_worker_seeds() -> AbstractContextManager[Any]:
     """Return a context in which loaders with persistent workers draw from a separate generator.
 
     Such a loader draws its workers' seed once per process, so a restart would draw once too often.
+
+    The separate generator has the same initial seed as the one that the loader would use.
     """
 
     def get_iterator(original: Any, loader: DataLoader[Any]) -> Any:

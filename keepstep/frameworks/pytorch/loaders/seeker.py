@@ -1,8 +1,13 @@
 """Starts a loader without sample indices at a given batch.
 
-It seeks if the dataset has a position, and reads the rest of the way. The state of a worker's
-dataset travels with each batch. Workers take turns, and a new iterator begins with the first
-worker. So we can return to the start of any round: an anchor.
+It seeks if the dataset has a position, and reads the rest of the way. Each worker sends the state
+of its dataset along with each batch. Workers take turns, and a "round" has one batch of each. A new
+iterator begins with the first worker, so we can return to the start of any round. Such a place is
+an "anchor": the number of batches before it, and the state of each worker's dataset.
+
+``LOADER`` is torchdata's StatefulDataLoader, and ``STREAM`` is a streaming dataset of Hugging Face
+``datasets``. "Imported" state comes from a path or from another project. It may unpickle only plain
+data.
 """
 
 from __future__ import annotations
@@ -35,6 +40,7 @@ IteratorFactory = Callable[[Any], Iterator[Any]]  # a loader's ``__iter__``
 def has_position(loader: DataLoader[Any]) -> bool:
     """Return whether we can seek in the loader, by loading a state into its iterable dataset."""
     dataset: Any = loader.dataset
+    # A seek needs new workers that load the state when they start, and that take turns.
     if (
         loader.persistent_workers
         or not getattr(loader, "in_order", True)
@@ -55,6 +61,7 @@ def find_persistent_dataset(loader: Any) -> Any:
     """Return a StatefulDataLoader's dataset if its state may carry over between epochs, or None."""
     if isinstance_by_name(loader, *ACCELERATE_LOADERS):
         loader = getattr(loader, "base_dataloader", loader)
+    # With workers, only their copies of the dataset change.
     has_state_in_this_process = (
         isinstance_by_name(loader, LOADER)
         and not loader.num_workers
@@ -62,7 +69,8 @@ def find_persistent_dataset(loader: Any) -> Any:
     )
     if not has_state_in_this_process:
         return None
-    # A stream of ``datasets`` would begin each later pass at a loaded state.
+    # Leave out streams, also wrapped ones. Once a stream has loaded a state, it would begin each
+    # later pass there.
     attributes = getattr(loader.dataset, "__dict__", {}).values()
     if any(isinstance_by_name(each, STREAM) for each in (loader.dataset, *attributes)):
         return None
@@ -94,21 +102,25 @@ class LoaderSeeker:
     ) -> Iterator[Any]:
         """Return an epoch's first ``kept`` batches, leave out the next ``skipped``, and go on.
 
-        ``seeks``: the dataset has a position. Then we jump to an anchor if there is one that fits.
-        Otherwise we read and drop the skipped batches.
+        The kept batches were used too, but accelerate needs them to fill up the epoch's last batch.
+        ``seeks``: the dataset has a position. If an anchor fits too, one iterator reads the kept
+        batches, and a second one starts at the anchor. Otherwise we read and drop all skipped
+        batches.
         """
         worker_count = max(1, loader.num_workers)
         anchor = self.advance(skipped)
         if anchor:
             batches_before, worker_states = anchor
-            # A function that remembers samples must not see the kept ones twice.
+            # The second iterator may have to read the stream from its start. Without workers, a map
+            # function that remembers samples would then see the kept ones twice.
             would_read_twice = kept and not loader.num_workers and starts_over(worker_states[0])
             if seeks and not would_read_twice and len(worker_states) == worker_count:
-                # A snapshot would make an imported anchor our own, maybe before a worker refuses
-                # it.
+                # Forget an imported anchor. The next snapshot would save it as the job's own,
+                # trusted state, maybe before a worker has checked it.
                 if self._is_imported:
                     self._anchors = []
-                # Both iterators draw the same seed for their workers.
+                # Undo this iterator's draw, so that both iterators get the same seed for their
+                # workers.
                 with torch.random.fork_rng(devices=[]):
                     kept_batches = list(islice(original_iter(loader), kept)) if kept else []
                 from_anchor = self._start_at_anchor(loader, original_iter, anchor)
@@ -127,12 +139,18 @@ class LoaderSeeker:
             batches = self._start_at_anchor(loader, original_iter, epoch_start)
         else:
             batches = original_iter(loader)
+        # ``advance`` drops the anchors that we pass while we skip.
         return _skip_batches(batches, kept, skipped, on_skip=self.advance)
 
     def _start_at_anchor(
         self, loader: DataLoader[Any], original_iter: IteratorFactory, anchor: SeekAnchor
     ) -> Iterator[Any]:
-        """Start the loader with each worker's dataset at ``anchor``, and return its batches."""
+        """Start the loader with each worker's dataset at ``anchor``, and return its batches.
+
+        The new iterator gets substitutes for three of the loader's fields. A stream gets an exact
+        position, ``worker_init_fn`` loads each worker's state, and ``collate_fn`` adds that state
+        to each batch. From those reports, we record further anchors.
+        """
         batches_before, worker_states = anchor
         dataset: Any = loader.dataset
         if isinstance_by_name(dataset, STREAM):
@@ -161,11 +179,15 @@ class LoaderSeeker:
         previous_worker = -1
         are_states_known = True
         for count, (batch, report) in enumerate(reported_batches, batches_before):
+            # Workers take turns in ascending order. Compare with the previous one, because a worker
+            # that has run out of samples no longer reports.
             begins_round = report.worker <= previous_worker
             if are_states_known and begins_round:
                 self._anchors.append((count, list(worker_states)))
             previous_worker = report.worker
             worker_states[report.worker] = report.state
+            # We cannot bring this worker back to here. In an anchor, None would mean that it has
+            # given no samples yet, so record no more anchors.
             if report.state is None:
                 are_states_known = False
             yield batch
@@ -187,6 +209,7 @@ def _skip_batches(
     for count, _ in enumerate(islice(batches, skipped)):
         if on_skip:
             on_skip(count)
+        # Show progress, so that a long skip does not look like a hang.
         PROGRESS.show()
     yield from batches
 
@@ -223,6 +246,10 @@ class _ReportingCollate:
                 self._dataset.load_state_dict(worker_states[worker])
 
     def __call__(self, samples: Any) -> tuple[Any, _WorkerStateReport]:
+        """Return the batch, and a report with the dataset's state after it.
+
+        The state is None if loading it would not bring this worker back to here.
+        """
         # A short batch is the last one, after which the dataset may have reset its position.
         has_ended = self._batch_size is not None and len(samples) < self._batch_size
         batch = self._collate(samples)

@@ -55,7 +55,8 @@ class TorchQueue:
             value = cast(DTensor, value.detach()).to_local()
         if isinstance(value, AsyncCollectiveTensor):
             value = value.wait()  # only the stream waits
-        # A subclass may compute with the copy before it has arrived.
+        # Leave tensor subclasses to the caller, because their code may compute with the copy before
+        # it has arrived.
         is_plain = (
             type(value) in (torch.Tensor, torch.nn.Parameter)
             and value.layout is torch.strided

@@ -31,7 +31,8 @@ def record_trace(folder: Path, stop: Callable[[], None]) -> Iterator[None]:
 
     ``stop`` ends the context. Raises RuntimeError if that is unsafe.
     """
-    # Another thread may end before the trace does.
+    # Only the thread that starts a profiler may stop it, and any thread but the main one may end
+    # before the trace does.
     if threading.current_thread() is not threading.main_thread():
         raise RuntimeError(
             "the script trains outside its main thread, where a trace can crash it. "
@@ -82,13 +83,14 @@ def _call_before_profilers(make_way: Callable[[], None]) -> ExitStack:
             autograd_profiler.emit_itt,
         ):
             hooks.enter_context(PROFILER.wrap(profiler_class, __enter__=start))
+        # Keep the hooks. The ``with`` removes them only if one of them could not be installed.
         return hooks.pop_all()
 
 
 def watch_profilers() -> None:
-    """Note each profiler that the script creates.
+    """Note each profiler that the script creates, so that ``record_trace`` can refuse to start.
 
-    PyTorch does not show one that warms up, or a legacy one.
+    PyTorch's own flag for an active profiler misses one that is warming up, and a legacy one.
     """
 
     def create(original: Any, profiler: Any, /, *args: Any, **options: Any) -> None:

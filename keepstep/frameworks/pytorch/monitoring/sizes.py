@@ -60,6 +60,8 @@ def gradient_bytes(parts: dict[str, Any]) -> int | None:
         for param in model.parameters()
         if isinstance(param, DTensor)
     }
+    # A rank knows the whole model with data parallelism, or if DTensors span all ranks, because
+    # they have the shapes of the whole parameters.
     if not is_data_parallel(parts) and dist.get_world_size() not in mesh_sizes:
         return None
     bytes_by_id: dict[int, int] = {}  # so that a shared parameter counts once
@@ -70,6 +72,8 @@ def gradient_bytes(parts: dict[str, Any]) -> int | None:
 
 def _iter_parameter_sizes(model: torch.nn.Module) -> Iterator[tuple[int, int]]:
     """Yield (id, bytes of all shards) for each trainable parameter."""
+    # FullyShardedDataParallel joins parameters into a flat one, which remembers their full shapes.
+    # Take those first, and then all parameters that it has not flattened.
     for module in model.modules():
         if not isinstance(module, FullyShardedDataParallel) or not module._handle:
             continue
@@ -92,6 +96,7 @@ def global_batch_size(batch_sampler: Any, parts: dict[str, Any]) -> int | None:
         return None
     if isinstance_by_name(batch_sampler, "accelerate.data_loader.BatchSamplerShard"):
         return size if batch_sampler.split_batches else size * int(batch_sampler.num_processes)
+    # A DistributedSampler knows among how many ranks it divides the data.
     replicas = getattr(getattr(batch_sampler, "sampler", None), "num_replicas", None)
     if isinstance(replicas, int):
         return size * replicas

@@ -1,8 +1,13 @@
 """Counts the optimizer steps of a script that never calls KeepStep, on a status page of their own.
 
-One step of a script may be many updates: of several optimizers, or of one group after the other, as
-in DeepSpeed. So only the update that came first counts: the lead. Its optimizer's state tells from
-which step the script has resumed.
+A status page is a small file in shared memory, from which the agent reads a rank's step. One step
+of a script may be many updates: of several optimizers, or of one group after the other, as in
+DeepSpeed. So only the kind of update that came first counts: the "lead".
+
+We also publish two clues that show whether a restarted script has resumed from its own checkpoint.
+One is the "restored" step, which the lead optimizer's own step count tells. The other is the "first
+update": fingerprints of the weights before it, which are the same in a script that has started
+over. We withdraw ("forget") a clue once it may be wrong.
 """
 
 from __future__ import annotations
@@ -79,7 +84,11 @@ def count_steps(before_update: Callable[[Optimizer], None] | None = None) -> Non
 
 
 def check_next_update() -> None:
-    """Check the job's protection again before the next update, which begins another training."""
+    """Check the job's protection again before the next update, which begins another training.
+
+    So far, that training has not called ``run.restore``. The check raises ProtectionTooLow if the
+    job demands more protection than such a training gets.
+    """
 
     def check(optimizer: Optimizer) -> None:
         _counter.before_update = None
@@ -130,9 +139,12 @@ class _StepCounter:
     def enter(self, optimizer: Optimizer) -> None:
         """Note that an optimizer's update begins. Raises ProtectionTooLow.
 
-        Before the first step, sample the weights, and check that the job may train unprotected.
+        Before the first step, sample the weights, and check that the job may train without
+        ``run.restore``. A ``before_update`` callback replaces that check, and runs before later
+        steps too. Updates with a learning rate of 0 train nothing, so they get none of this.
         """
-        is_outermost = not self._has_entered  # a wrapper's ``step`` calls another one
+        # A wrapper's ``step`` calls that of its inner optimizer, so one update may enter twice.
+        is_outermost = not self._has_entered
         self._has_entered = True
         has_nothing_to_check = self._publisher and not self.before_update
         if has_nothing_to_check or self._is_off or "KEEPSTEP_SHM" not in os.environ:
@@ -151,7 +163,9 @@ class _StepCounter:
 
     def leave(self, optimizer: Optimizer) -> None:
         """Count an update that has finished. After an error, stop counting."""
-        is_innermost = self._has_entered  # a wrapper's ``step`` calls another one
+        # A wrapper's ``step`` calls that of its inner optimizer. Count only the inner one, which is
+        # the first to leave.
+        is_innermost = self._has_entered
         self._has_entered = False
         if self._is_off or not is_innermost:
             return
@@ -159,7 +173,8 @@ class _StepCounter:
             self._count_update(optimizer)
         except Exception as error:  # an unusual optimizer must not end the script
             self._is_off = True
-            # Otherwise an incident would treat the last counted step as the script's last one.
+            # Withdraw both clues. Otherwise the report of a failure would treat the last counted
+            # step as the script's last one.
             if self._publisher:
                 self._publisher.status_page.forget_restored()
                 _forget_first_update()
@@ -178,9 +193,12 @@ class _StepCounter:
         update = _UpdateKey(weakref.ref(optimizer), id(first_parameter))
         publisher = self._publisher
         self._uncounted[update] += 1
+        # No step has been published yet.
         if publisher is None or self._lead is None:
             if _has_zero_learning_rate(optimizer):
-                return  # torch.distributed.checkpoint creates the state this way, before it loads
+                # torch.distributed.checkpoint makes such an update before it loads, only to create
+                # the optimizer's state.
+                return
             self._publish_first_step(optimizer, self._uncounted[update])
         elif publisher.pid != os.getpid():  # this is a fork of the process that counts
             self._is_off = True
@@ -188,21 +206,27 @@ class _StepCounter:
             self._check_for_loaded_state(optimizer, publisher.status_page)
             publisher.finish_step(publisher.status_page.step + 1)
         elif self._lead.optimizer() is None or self._uncounted[update] >= TAKEOVER_UPDATES:
-            # The lead is gone or idle, so we no longer know where this training has begun.
+            # The lead is gone or idle, so this update takes over, and its uncounted runs become
+            # steps. We no longer know where this training has begun.
             publisher.status_page.forget_restored()
             _forget_first_update()
             publisher.finish_step(publisher.status_page.step + self._uncounted[update])
         else:
-            return
+            return  # another update within the lead's step
         self._lead = update
         self._uncounted.clear()
 
     def _check_for_loaded_state(self, optimizer: Optimizer, status_page: StatusPage) -> None:
-        """Withdraw the published starting point if the lead has loaded another step's state."""
+        """Withdraw the clues if the lead optimizer's own step count does not match ours.
+
+        That happens if the script loads a checkpoint after its first step. Reading the count may
+        wait for the GPU, so we do it only once for each ``state`` object.
+        """
         state_id = id(optimizer.state)
         is_unchecked = state_id != self._checked_state_id
         if is_unchecked and _read_optimizer_step(optimizer) != status_page.step + 1:
             status_page.forget_restored()
+            # The fingerprints stay valid unless the script has really loaded another state.
             if state_id != self._first_state_id:
                 _forget_first_update()
         self._checked_state_id = state_id
@@ -221,7 +245,8 @@ class _StepCounter:
         self._publisher = _StepPublisher(status_page)
         self._first_state_id = id(optimizer.state)
 
-        # An earlier program of the job's shell script may have trained.
+        # If the job is a shell script, an earlier program in it may have counted steps on this
+        # page. Then our weights are not those with which the job began.
         has_earlier_steps = bool(status_page.step)
         if has_earlier_steps:
             _forget_first_update()
@@ -231,9 +256,12 @@ class _StepCounter:
 
         step = None if has_earlier_steps else _read_optimizer_step(optimizer)
         if step:
+            # The optimizer has counted more updates than this process has made, so it has loaded a
+            # checkpoint.
             has_resumed = step > updates
             status_page.restored(step - 1 if has_resumed else 0)
         else:
+            # We cannot tell where this training began, so just go on with the page's count.
             status_page.forget_restored()
             step = status_page.step + 1
         self._publisher.finish_step(step)
@@ -290,10 +318,13 @@ def _claim_status_page() -> StatusPage | None:
     files = NodeFiles(Path(shm))
     rank = int(os.environ["KEEPSTEP_RANK"])
     try:
-        # We never close this descriptor, so the lock lasts until this process ends.
+        # Lock the rank's main page, so that only one of its processes counts. We never close this
+        # descriptor, so the lock lasts until this process ends.
         fcntl.flock(os.open(files.status_page(rank), os.O_RDONLY), fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
         return None
+    # Continue the page of an earlier program in the job's shell script, but not one from before a
+    # restart. A generation is one start of all ranks.
     generation = int(os.environ["KEEPSTEP_GENERATION"])
     with contextlib.suppress(FileNotFoundError):
         status_page = StatusPage.open(files.counted_steps(rank))
@@ -329,10 +360,12 @@ class _StepPublisher:
                 usual_s = statistics.median_low(self._recent_step_times_s)
                 if elapsed_s > PAUSE_FACTOR * usual_s:
                     self._between_steps_s += elapsed_s - usual_s
+            # The step may advance by several at once, when another update takes over as the lead.
             self._timed_steps += step - self.status_page.step
             self._seconds += elapsed_s
         self._last_step_time = now
-        # The other fields are times that only ``run.step`` measures.
+        # The page expects all of a rank's times. We fill in NaN or 0 for those that only
+        # ``run.step`` measures.
         totals = (
             self._timed_steps,
             self._seconds,
@@ -359,8 +392,9 @@ class InitialWeights:
     def describe(self, optimizer: Optimizer) -> FirstUpdate:
         """Return the fingerprints of the initial weights, and whether the optimizer had state.
 
-        A script without a seed still begins with the same constant parameters, such as those of
-        norms. So these get their own hash.
+        Two starts that share a fingerprint began with the same weights. The first one covers all
+        samples. But a script without a seed begins with other random weights each time. So a second
+        one covers only the parameters that begin as a constant, such as those of norms.
         """
         constants = {
             index: sample
@@ -368,6 +402,7 @@ class InitialWeights:
             if len(sample) > 1 and len(set(sample)) == 1
         }
         updated = _sample_weights(optimizer)
+        # Constants that training does not change would be the same in a resumed script too.
         constants_train = any(updated.get(index) != sample for index, sample in constants.items())
         evidence = (self._samples, constants) if constants_train else (self._samples,)
         fingerprints = tuple(
@@ -379,6 +414,7 @@ class InitialWeights:
 def _sample_weights(optimizer: Optimizer) -> dict[int, list[float]]:
     """Return values of each trainable parameter by its index. Empty if they cannot be read."""
     try:
+        # Reading a value would break the capture of a CUDA graph.
         if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():
             return {}
         parameters = (

@@ -83,6 +83,7 @@ class DeviceTimer:
         if begun is None or (ended := self._record_event()) is None:
             return
         self._pending_waits.append((begun, ended))
+        # If the GPU is broken, leave it to the script's own next call to report that.
         with contextlib.suppress(RuntimeError):
             while self._pending_waits:
                 begun, ended = self._pending_waits[0]
@@ -149,7 +150,8 @@ class TimingHooks:
             trainable = [
                 param for param in ddp.parameters() if param.requires_grad and param.is_leaf
             ]
-            # One hook is enough, unless a pass may leave its parameter out.
+            # The hook only has to run once in each backward pass, to queue our callbacks. So one
+            # parameter is enough, unless a pass may leave it out. Then also hook the last one.
             hooked_params = trainable[:1]
             if ddp.find_unused_parameters or ddp.static_graph:
                 hooked_params += trainable[-1:]
@@ -169,6 +171,7 @@ class TimingHooks:
             for module in part.modules()
         )
         fully_shard_group = next(fsdp_groups(modules), None)
+        # All groups of fully_shard have the same class, so one group shows what to wrap.
         if fully_shard_group:
             FSDP_TIMING.check(FSDPParamGroup=fully_shard_group)
             methods = FSDP_ON_HOST if self._is_on_host else FSDP_ON_DEVICE
@@ -178,6 +181,7 @@ class TimingHooks:
                 )
             )
             return
+        # The model uses FullyShardedDataParallel, so time each of the rank's waits.
         FSDP_TIMING.check(torch=torch)
         if self._is_on_host:
             self._hooks.push(

@@ -93,9 +93,11 @@ class AccumulationTracker:
             for module in modules
             if isinstance(module, FSDPModule | FullyShardedDataParallel)
         )
+        # FullyShardedDataParallel accumulates in flat gradients, which we cannot save.
         self._has_flat_gradients = any(
             isinstance(module, FullyShardedDataParallel) for module in self._fsdp_modules
         )
+        # A scaler may be a part itself, or be inside an optimizer from accelerate.
         candidates = (find_grad_scaler(part) or part for part in parts.values())
         self._scalers = [
             each for each in candidates if isinstance(each, GradScaler) and each.is_enabled()
@@ -136,7 +138,9 @@ class AccumulationTracker:
         self._update_counts.clear()
         self._skipped_optimizer_ids = set()
         for i, scaler in enumerate(self._scalers):
-            # ``update`` creates a new dict.
+            # A scaler's ``update`` replaces this dict, so a new one means that it ran in this step.
+            # Our old dict still lists the optimizers for which ``scaler.step`` was called. Their
+            # gradients are used up, even if an overflow made the scaler skip the update.
             if scaler._per_optimizer_states is not self._scaler_states[i]:
                 self._skipped_optimizer_ids |= {
                     optimizer_id
@@ -166,9 +170,13 @@ class AccumulationTracker:
         """Return whether FSDP holds unused gradients somewhere else than in ``param.grad``."""
         if not self._fsdp_modules:
             return False
+        # We cannot save the flat gradients of FullyShardedDataParallel. So assume that a step
+        # without any update has left some.
         has_used_gradients = self._updated_in_last_step or self._skipped_optimizer_ids
         if self._has_flat_gradients and not has_used_gradients:
             return True
+        # Otherwise, look for a parameter that still waits for its update, and whose gradient FSDP
+        # has not reduced to a shard yet.
         not_updated_ids = {
             id(param)
             for part in parts.values()
@@ -186,6 +194,7 @@ class AccumulationTracker:
         "gradients" has the unused gradients by optimizer and parameter index. "unsynced" names the
         DDP modules whose last pass ran under ``no_sync``.
         """
+        # We cannot save such a window. ``has_hidden_gradients`` makes snapshots wait for its end.
         if self._is_hidden_by_fsdp(parts):
             return {}
         unsynced = [name for name, ddp in find_ddp_modules(parts).items() if _is_unsynced(ddp)]
@@ -208,6 +217,8 @@ class AccumulationTracker:
         """Yield (index, parameter) for those whose gradients the last step has not used up."""
         if id(optimizer) in self._updated_in_last_step:
             return
+        # A gradient scaler that skips an update uses up the gradients too. It knows only the
+        # optimizer inside accelerate's wrapper.
         wrapper: Any = optimizer
         inner = (
             wrapper.optimizer if isinstance_by_name(optimizer, ACCELERATE_OPTIMIZER) else optimizer
@@ -237,6 +248,7 @@ def restore_window(parts: dict[str, Any], saved: dict[str, Any]) -> None:
 
     Raises StateError if a parameter is missing or has another shape.
     """
+    # After a pass under ``no_sync``, DDP must skip its next copy of rank 0's buffers.
     for name, ddp in find_ddp_modules(parts).items():
         ddp.require_forward_param_sync = name not in saved["unsynced"]
     for name, gradients in saved["gradients"].items():

@@ -63,9 +63,11 @@ class BucketOrder:
             total = torch.zeros((), device=params[0].device)
             for index in reversed(order.tolist()):  # gradients of the last term are ready first
                 total = total + params[index].sum().to(total)
+            # We skip DDP's forward pass, so make the two calls with which it arms its reducer.
             ddp.reducer.prepare_for_forward()
             ddp.reducer.prepare_for_backward([])
             total.backward(torch.zeros_like(total))
+        # Drop the zeros that this pass has left as gradients.
         for param in params:
             param.grad = None
 

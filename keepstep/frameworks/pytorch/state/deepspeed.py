@@ -6,6 +6,9 @@ training. Each rank saves its flat partitions as they are, without a collective.
 same number of ranks.
 
 The module's weights are saved too, not derived, because scripts may clamp them after an update.
+
+The "wrapper" is DeepSpeed's optimizer around the script's one. The "base" optimizers inside it do
+the actual updates. "Moments" are their state for each master weight.
 """
 
 from __future__ import annotations
@@ -61,7 +64,11 @@ def _manages_accumulation(engine: Any) -> bool:
 
 
 def has_open_window(engine: Any) -> bool:
-    """Whether the engine holds gradients that no update has used yet."""
+    """Return whether the engine holds gradients that no update has used yet.
+
+    One of three decides when to update: accelerate, the script, or the engine's own count of
+    passes.
+    """
     if engine._is_gradient_accumulation_boundary is not None:  # accelerate sets it for each batch
         return not engine._is_gradient_accumulation_boundary
     if not _manages_accumulation(engine):
@@ -86,14 +93,16 @@ def find_engine_state(part: Any) -> DeepSpeedState | None:
 
 
 def is_saved_by(engines: Mapping[str, DeepSpeedState], part: Any) -> bool:
-    """Whether the part is an optimizer of these engines.
+    """Return whether the part is an optimizer that one of these engines saves.
 
-    Raises StateError if its engine is missing.
+    Raises StateError for an optimizer or a module that DeepSpeed trains, if the script has not
+    passed its engine to ``run.restore``.
     """
     inner = part.optimizer if isinstance_by_name(part, ACCELERATE_OPTIMIZER) else part
     if any(inner is each for engine in engines.values() for each in engine.optimizers):
         return True
-    # Check a module only if no engine was passed. Otherwise it may be an earlier stage's model.
+    # Check a module only if no engine was passed. Otherwise it may be a model that an earlier
+    # training of the script has left.
     params = part.parameters() if isinstance(part, torch.nn.Module) and not engines else ()
     # DeepSpeed leaves one of these attributes on the parameters that it trains.
     has_deepspeed_params = any(
@@ -128,9 +137,15 @@ class ForwardPassWatch:
         engine.register_forward_pre_hook(torch.compiler.disable(self._before_forward))
 
     def _before_forward(self, engine: Any, _: Any) -> None:
-        """Note a training pass. In the first one after some updates, look for changed weights."""
+        """Note a training pass, and now and then look for weights that the script has changed.
+
+        With ZeRO 3, a change outside ``GatheredParameters`` reaches only a temporary copy, and is
+        never saved. Comparing that copy waits for the device. So we do it only in the first pass
+        after an update: for the first few updates, and then for every ``CHECK_EVERY``-th.
+        """
         if not torch.is_grad_enabled():
             return
+        # ``engine.step`` raises this counter, so ``awaits_step`` can tell whether one has followed.
         self.micro_step = engine.micro_steps
         if (
             not self._compares_weights
@@ -172,6 +187,7 @@ class DeepSpeedState:
         if isinstance_by_name(self._base_optimizers[0], "deepspeed.ops.adam.DeepSpeedCPUAdam"):
             ENGINE_STATE.check(DeepSpeedCPUAdam=self._base_optimizers[0])
             self._base_optimizers[0].register_step_pre_hook(_reset_beta_powers)
+        # Reuse the engine's watch, so that it gets only one hook.
         self.passes: ForwardPassWatch = vars(engine).get("keepstep_passes") or ForwardPassWatch(
             engine
         )
@@ -186,6 +202,8 @@ class DeepSpeedState:
     def _describe_layout(self) -> dict[str, Any]:
         """Return what must stay the same for the flat partitions to keep their meaning."""
         names = {id(param): name for name, param in self.module.named_parameters()}
+        # Find the parameters in the order in which they were flattened. Each class of wrapper lists
+        # them in another attribute. Without a wrapper, take the optimizer's own.
         attribute = PARAMETER_GROUP_ATTRIBUTES.get(type(self._wrapper).__name__, "fp16_groups")
         groups = getattr(self._wrapper, attribute, None) or [self.list_updated_tensors()]
         order = (
@@ -283,6 +301,8 @@ class DeepSpeedState:
                     "DeepSpeed's partitions need the same one"
                 )
         live = self._get_masters_and_moments()
+        # Read the saved tensors straight into the live ones where they fit. ``places`` says which
+        # of the others go to ``device``. Its paths begin with ENGINE.
         state = restore_placement({ENGINE: saved}, places, device, {ENGINE: live})[ENGINE]
         for master, saved_master in zip(live["masters"], state["masters"], strict=True):
             if not write_in_place(master, saved_master):
@@ -291,6 +311,7 @@ class DeepSpeedState:
                     "Keep the model and the precision"
                 )
         self._load_base_optimizers(state)
+        # A checkpoint may come from anyone, so set only the fields that we save ourselves.
         self._get_loss_scaler_fields().update(
             {name: value for name, value in state["scale"].items() if name in LOSS_SCALE_FIELDS}
         )
@@ -318,6 +339,7 @@ class DeepSpeedState:
 def _check_wrapper(wrapper: Any) -> None:
     """Raise unless we can save this DeepSpeed optimizer, in this version and configuration."""
     kind = type(wrapper).__name__
+    # ``needs`` lists each class that we can save, with the private names that we use in it.
     if kind not in ENGINE_STATE.needs:
         raise StateError(
             f"KeepStep cannot save DeepSpeed's {kind}. "

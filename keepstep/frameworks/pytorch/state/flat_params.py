@@ -3,6 +3,10 @@ and stage 3 of DeepSpeed's ZeRO.
 
 Their own ``state_dict`` gathers the whole model, or has empty tensors. We read each rank's range of
 each parameter, without a collective.
+
+ZeRO 3 keeps a parameter's shard in its attribute ``ds_tensor``. Each FullyShardedDataParallel
+wrapper joins its parameters into one "flat parameter", and keeps a shard of that. A shard's
+``start`` is None if we cannot place it in the whole parameter. It then fits only the same layout.
 """
 
 from __future__ import annotations
@@ -110,6 +114,7 @@ class FlatModule:
                 for key, buffer in module._buffers.items()
                 if key not in module._non_persistent_buffers_set
             }
+            # FSDP's shards replace the parameters of the same names, which are only views.
             entries = params | fsdp_shards.get(id(module), {}) | buffers
             for key in sorted(entries):  # each forward pass may reorder them
                 if entries[key] is not None:
@@ -149,6 +154,7 @@ class FlatModule:
 
     def load(self, state: dict[str, Any]) -> None:
         """Restore the module in place. Raises StateError naming the tensor."""
+        # Otherwise the next forward pass would use old, gathered weights instead of the shards.
         self.drop_gathered()
         live = self.contents()
         modules = dict(_iter_named_modules(self._module))
@@ -157,6 +163,7 @@ class FlatModule:
             raise StateError(f"only one of them has {min(unmatched_keys)}")
         with ReadBatch() as reads:
             for key, target in live.items():
+                # If only one side is a shard, ``_get_matching_piece`` raises.
                 if type(target) is FlatShard or is_flat_node(state[key]):
                     reads.add(_get_matching_piece(key, state[key], target), target.local)
                 elif key.endswith(EXTRA_STATE_KEY):
@@ -164,6 +171,7 @@ class FlatModule:
                         load_tree(state[key])
                     )
                 else:
+                    # A buffer, or a parameter that is not flattened.
                     _load_whole(key, fit_layout(key, state[key], target), target)
 
     def drop_gathered(self) -> None:
@@ -172,6 +180,7 @@ class FlatModule:
         The next one would use them instead of the restored shards.
         """
         for handle in (wrapper._handle for wrapper in self._fsdp_wrappers):
+            # Before its first forward pass, FSDP has no ``_local_shard``, and has gathered nothing.
             if handle.uses_sharded_strategy and hasattr(handle.flat_param, "_local_shard"):
                 handle.reshard(True)  # frees the unsharded flat parameter
                 handle.post_reshard()
@@ -185,7 +194,8 @@ def iter_user_modules(
 ) -> Iterator[tuple[str, torch.nn.Module, frozenset[str]]]:
     """Yield (name, module, managed attributes) for each module except for FSDP's wrappers.
 
-    The managed attributes are the plain ones that FSDP or DeepSpeed keeps in the module.
+    The managed attributes are the plain ones that FSDP or DeepSpeed keeps in the module. They are
+    not the script's state, so the caller can leave them out.
     """
     for key, module in root.named_modules(prefix=name):
         if isinstance(module, FullyShardedDataParallel):
@@ -237,11 +247,14 @@ def _fsdp_shards(wrapper: Any) -> Iterator[tuple[torch.nn.Module, str, FlatShard
     local = getattr(flat, "_local_shard", flat).detach()  # the first forward pass sets it
     replica_group = vars(wrapper).get("_inter_node_pg")  # with hybrid sharding
     replicas = replica_group.size() if replica_group else 1
+    # We can place a shard in its whole parameter only if the wrapper covers all ranks of the job,
+    # and if the parameter's elements are in their usual order.
     spans_job = wrapper.world_size * replicas == dist.get_world_size()
     shard_by_param = {}
     for info, shape, is_contiguous, shard_info in zip(
         flat._param_infos, flat._shapes, flat._contiguities, flat._shard_param_infos, strict=True
     ):
+        # The fields of ``shard_info`` are None if this rank has nothing of the parameter.
         start = (shard_info.intra_param_start_idx or 0) if spans_job and is_contiguous else None
         shard = FlatShard(
             shape,
@@ -250,6 +263,7 @@ def _fsdp_shards(wrapper: Any) -> Iterator[tuple[torch.nn.Module, str, FlatShard
         )
         shard_by_param[id(info.module), info.param_name] = shard
         yield info.module, info.param_name, shard
+    # A tied parameter has no memory of its own. It gets the shard of its primary one.
     for tied in flat._shared_param_infos:
         yield (
             tied.module,
@@ -262,6 +276,7 @@ def _zero_shard(param: Any) -> FlatShard:
     """Return this rank's shard of a ZeRO 3 parameter, without its padding."""
     padded = param.ds_tensor
     group = param.ds_process_group
+    # All ranks have shards of equal size, so the last ones may reach beyond the parameter's end.
     start = min(dist.get_rank(group) * padded.numel(), param.ds_numel)
     spans_job = dist.get_world_size(group) == dist.get_world_size()
     return FlatShard(param.ds_shape, start if spans_job else None, padded[: param.ds_numel - start])
@@ -273,6 +288,7 @@ def find_changed_copy(module: Any) -> str | None:
     Waits for the device.
     """
     for name, param in module.named_parameters():
+        # ``ds_persist`` marks those that stay gathered, and AVAILABLE means that one is now.
         if getattr(param, "ds_persist", False) and param.ds_status.name == "AVAILABLE":
             _, start, local = _zero_shard(param)  # ``start`` is None if we cannot place it
             gathered = param.detach().flatten()[start:][: local.numel()]

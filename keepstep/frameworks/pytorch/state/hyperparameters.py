@@ -1,7 +1,11 @@
 """Carries changed settings of torch's optimizers and schedulers to the step that training has
 reached.
 
-See ``keepstep.state.hyperparameters``.
+A user may change a setting, such as the learning rate, before a restart or a retry. So each setting
+has three values: the "old" one of the script that saved the state, the "new" one of this script,
+and the "saved" one that training had reached. See ``keepstep.state.hyperparameters``. An "edit" is
+a pair (old, new) for one setting of a parameter group.
+
 We run the script's new schedulers up to the saved position, so every kind of schedule gives the
 rate that it would have given from the start. Running the old ones too shows by which factor a
 plateau or the script has reduced the rate besides. That factor stays.
@@ -88,6 +92,7 @@ class TorchHyperparameters(PartHyperparameters):
         for name, optimizer in objects.items():
             if not isinstance(optimizer, Optimizer):
                 continue
+            # Compare the groups, because a scheduler may hold a wrapper of the optimizer.
             its_schedulers = {
                 key: scheduler
                 for key, scheduler in schedulers.items()
@@ -114,7 +119,9 @@ class TorchHyperparameters(PartHyperparameters):
         for name, schedule in self._schedules.items():
             if name in old:
                 new_changes = schedule.merge(old[name], self.is_other_job, self.is_rebuilt)
-                # Prepare ``find_overwritten``. In the other cases, a repeated step shows that.
+                # The script may overwrite a rate after ``run.restore``. Prepare
+                # ``find_overwritten``, which reports that. In the other cases, the restart's check
+                # of a repeated step shows it.
                 if new_changes or (self.is_other_job and schedule.schedulers):
                     schedule.remember_rates()
                 changes += new_changes
@@ -152,6 +159,7 @@ class OptimizerSchedule:
                 }
             ),
             "groups": to_plain_value(self._script_groups),
+            # Whether the script had used the optimizer or a scheduler before ``run.restore``.
             "stepped": _has_stepped(optimizer),
             "scheduled": any(map(_get_scheduler_position, self._script_states.values())),
             "states": to_plain_value(self._script_states),
@@ -163,7 +171,10 @@ class OptimizerSchedule:
     ) -> list[HyperparameterChange]:
         """Apply the settings that have changed since the record ``old``, and return them.
 
-        Call it after the saved state is restored.
+        Call it after the saved state is restored. ``is_other_job``: another job has saved that
+        state, so even the schedulers' functions may differ. ``is_rebuilt``: the script may have
+        built its objects as they were at the restored step, so its groups may hold values from
+        training.
         """
         function_changes = list(_find_function_changes(self.schedulers)) if is_other_job else []
         if trees_equal(old, self.record) and not function_changes:
@@ -171,7 +182,9 @@ class OptimizerSchedule:
         saved_groups = self._read_groups()
         saved_states = self._read_states()
 
-        # Find what has changed in the groups and in the schedulers.
+        # Find what has changed in the groups and in the schedulers. ``before`` and ``after`` are
+        # the groups as the old and the new script make them. If the recorded groups may hold values
+        # from training, derive both from the optimizer's ``defaults`` instead.
         compares_groups = not is_rebuilt and self._can_compare_groups(
             old, saved_groups, is_other_job
         )
@@ -206,6 +219,7 @@ class OptimizerSchedule:
                 old["states"], saved_states, before, after, replayed=replayed is not None
             )
 
+        # The edits concern step 0. Translate them to the saved position, and apply them there.
         current_edits = _find_current_edits(edits, replayed)
         self._write_groups(
             [
@@ -247,6 +261,7 @@ class OptimizerSchedule:
         except Exception:  # the user's scheduler may raise anything
             return []
         finally:
+            # The test has changed the live optimizer and schedulers, so put them back.
             self._write_groups(groups_now)
             for name, state in states_now.items():
                 self.schedulers[name].load_state_dict(state)
@@ -264,8 +279,9 @@ class OptimizerSchedule:
     ) -> bool:
         """Return whether the groups in both records, ``old`` and ours, are as scripts made them.
 
-        The groups of a used optimizer may come from the script's own checkpoint instead, which is a
-        newer one at each restart.
+        A record says whether a scheduler ("scheduled") or the optimizer ("stepped") had stepped
+        before ``run.restore``. Then the script may have loaded the groups from its own checkpoint.
+        That is a newer one at each restart, so a difference would not be the user's change.
         """
         was_used = any(
             record["scheduled"] or (record["stepped"] and not is_other_job)
@@ -276,10 +292,11 @@ class OptimizerSchedule:
     def _infer_groups_from_defaults(
         self, old_defaults: dict[str, Any], saved_groups: ParamGroups
     ) -> tuple[ParamGroups, ParamGroups]:
-        """Return the groups before and after the script's change, judging by ``defaults``.
+        """Return the groups as the old and the new script make them, judging by ``defaults``.
 
-        A group follows a changed default if it had the old one. Its rates scale with the default
-        rate.
+        Each result has only the settings that we can infer. A group follows a changed default if it
+        had the old one. Training changes the rate itself, so we scale the group's base rates by the
+        change of the default rate.
         """
         new_defaults = self.record["defaults"]
         groups_before = []
@@ -313,8 +330,8 @@ class OptimizerSchedule:
         ``saved`` is the restored group. A script that builds it with those values has changed
         nothing.
         """
-        # A scheduler that sets no initial rate, such as one for plateaus, may have reduced the
-        # saved rate to the new value by chance.
+        # A plateau scheduler sets no "initial_lr". It may have reduced the saved rate to the new
+        # value by chance, so then we count the edit although the two are equal.
         has_plateau_scheduler = bool(self.schedulers) and "initial_lr" not in new
         edits = {}
         for key, value in new.items():
@@ -361,6 +378,8 @@ class OptimizerSchedule:
             for key, (old, new) in edit.items():
                 if key == "lr" and is_rate_derived:
                     continue
+                # For example, amsgrad cannot be turned on, because the saved state lacks its
+                # tensors.
                 note = NEEDS_STATE if self._needs_state(key, old) else ""
                 if key in ("lr", "initial_lr") and to_plain_value(group["lr"]) != new:
                     note = f"its schedule is now at {format_value(to_plain_value(group['lr']))}"
@@ -390,6 +409,7 @@ class OptimizerSchedule:
         Return the groups that each gives there, or None if that is impossible. ``old`` is the old
         script's record. ``is_same_code``: the schedulers' classes and functions are unchanged.
         """
+        # We can only run schedulers that count steps. Others need the metrics of the past.
         positions = {
             name: _get_scheduler_position(saved_states[name])
             for name, scheduler in self.schedulers.items()
@@ -441,12 +461,16 @@ class OptimizerSchedule:
         """Give the new settings to the schedulers that ``_replay`` has not run.
 
         ``before`` and ``after`` are the groups as the old and the new script make them.
+
+        ``replayed``: ``_replay`` has brought the schedulers that count steps to the saved position.
+        The others keep their saved state, except for the settings that the script has changed.
         """
         for name, scheduler in self.schedulers.items():
             if not (replayed and _counts_steps(scheduler)):
                 state = merge_changes(
                     old_states.get(name), self._script_states[name], saved_states[name]
                 )
+                # A scheduler keeps its own copy of each group's initial rate, so scale that too.
                 if len(state.get("base_lrs", ())) == len(after):
                     rates = zip(before, after, saved_states[name]["base_lrs"], strict=True)
                     state["base_lrs"] = [
@@ -465,7 +489,8 @@ class OptimizerSchedule:
         if "lr" in edits:
             old_rate, new_rate = edits["lr"]
             group["lr"] = rescale_rate(old_rate, new_rate, to_plain_value(saved["lr"]))
-            # The optimizer had a scheduler, but gets its new one only after run.restore.
+            # The saved group had a scheduler, but the script creates its new one only after
+            # run.restore. That one will start from "initial_lr", so scale it too.
             if "initial_lr" in saved and not self.schedulers and "initial_lr" not in edits:
                 group["initial_lr"] = rescale_rate(
                     old_rate, new_rate, to_plain_value(saved["initial_lr"])
@@ -493,6 +518,7 @@ class OptimizerSchedule:
                     group[key].fill_(to_plain_value(value))
                 else:
                     group[key] = copy_tree(value)
+        # ``get_last_lr`` returns this copy, and not the groups' rates.
         for scheduler in self.schedulers.values():
             if hasattr(scheduler, "_last_lr"):
                 scheduler._last_lr = [
@@ -619,6 +645,7 @@ def _describe_scheduler(scheduler: Any) -> dict[str, Any]:
         description |= {
             name: value for name, value in keywords.items() if type(value) in (int, float)
         }
+    # Add the members of a sequential or chained scheduler, by their positions.
     return description | {
         str(i): _describe_scheduler(inner)
         for i, inner in enumerate(getattr(scheduler, "_schedulers", ()))
@@ -628,7 +655,8 @@ def _describe_scheduler(scheduler: Any) -> dict[str, Any]:
 def _find_function_changes(schedulers: Mapping[str, Any]) -> Iterator[HyperparameterChange]:
     """Yield a change for each restored ``LambdaLR`` whose function now gives another rate.
 
-    It compares the saved last rate with what the function gives at the saved position.
+    Functions are not saved, so we compare the saved last rate with what the script's function gives
+    at the saved position. We skip each scheduler for which that is unsafe or proves nothing.
     """
     for name, scheduler in schedulers.items():
         inner_schedulers = enumerate(getattr(scheduler, "_schedulers", ()))
@@ -642,7 +670,8 @@ def _find_function_changes(schedulers: Mapping[str, Any]) -> Iterator[Hyperparam
                 function(0) == function(scheduler.last_epoch) for function in scheduler.lr_lambdas
             )
             if seems_constant:
-                continue  # it may read a counter that the script has yet to set
+                # It may ignore its argument, and read a counter that the script has yet to set.
+                continue
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore")  # about a call outside of a step
                 saved_rates = to_plain_value(scheduler.get_last_lr())

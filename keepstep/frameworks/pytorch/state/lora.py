@@ -54,6 +54,8 @@ def _describe_adapter(model: Any, adapter: str) -> dict[str, Any] | None:
         for param in layer.parameters()
     }
     named_params = model.named_parameters(remove_duplicate=False)
+    # A weight differs from the base model if it trains, or if its embedding was resized. Remove the
+    # names of wrappers such as FSDP from its path.
     changed_names = [
         _WRAPPERS.sub("", name)
         for name, param in named_params

@@ -1,5 +1,8 @@
 """Reads the state of an ordinary torch module quickly, and restores it into the tensors that the
 module has.
+
+A "span" is the device and the address range of a tensor's memory. A "node" is the saved form of a
+sharded tensor or of a tensor subclass. "Live" tensors are those that the module has now.
 """
 
 from __future__ import annotations
@@ -43,6 +46,8 @@ def _loadable_state(module: torch.nn.Module) -> dict[str, Any]:
     has_own_load = kind.load_state_dict is not torch.nn.Module.load_state_dict
     if not has_own_state_dict or has_own_load:  # then the two methods should fit each other
         return state
+    # The class overrides only ``state_dict``, so torch's loader still expects all entries. Add the
+    # missing ones, unless the override has also added or renamed keys.
     whole: dict[str, Any] = _TORCH_STATE_DICT(module)
     return whole | state if state.keys() < whole.keys() else state
 
@@ -68,6 +73,8 @@ def load_module(
 ) -> None:
     """Load saved state into a module, through its ``load_state_dict``.
 
+    To avoid a second copy of the model, we first read most weights straight into the live tensors.
+    ``load_state_dict`` still gets all entries in their saved order, so its hooks and checks run.
     ``places`` says which tensors other than weights go back to ``device``.
     """
     live = _loadable_state(module)
@@ -88,7 +95,9 @@ def load_module(
     module.load_state_dict({key: loaded[key] for key in saved_order})
     for key, node in nodes.items():
         if is_subclass_node(node):
-            write_in_place(live[key], loaded[key])  # the subclass's own copy_ may round
+            # ``load_state_dict`` has used the subclass's own ``copy_``, which may round. So copy
+            # the exact bits again.
+            write_in_place(live[key], loaded[key])
     _move_metrics(module)
 
 
@@ -128,7 +137,8 @@ def _find_direct_spans(module: torch.nn.Module) -> set[Any]:
 def _find_custom_spans(module: torch.nn.Module) -> set[Any]:
     """Return the spans of the weights that other code than torch's may load.
 
-    Such code may change them before it reads its argument.
+    Such code may change the live weights before it reads the saved ones. So the two must not be the
+    same tensors. If a module has a custom loader or hook, that applies to all weights below it.
     """
     hooks = (
         *module._load_state_dict_pre_hooks.values(),

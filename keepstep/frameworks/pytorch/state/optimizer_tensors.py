@@ -1,8 +1,9 @@
 """Finds the tensors that only an update should change, and those among them whose memory the script
 can reach in another way.
 
-torch counts the tensors that use a storage. One that we cannot account for is an alias, such as
-``w = p.data`` or an array of NumPy.
+A snapshot may copy these tensors in the background. It would not notice a write through an "alias",
+such as ``w = p.data`` or an array of NumPy. torch counts the tensors that use a storage, and each
+one that we cannot account for is an alias.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ class OptimizerTensorFinder:
         See ``FrameworkAdapter.steady``. The ``engine_tensors`` never count as aliased: only
         DeepSpeed has aliases of them, and ``update_hooks`` announces its writes.
         """
+        # A ZeroRedundancyOptimizer keeps this rank's state in an inner optimizer.
         optimizers = [
             part.optim if is_zero_optimizer(part) else part
             for part in parts.values()
@@ -60,6 +62,7 @@ class OptimizerTensorFinder:
             if isinstance(state, dict)
         ]
         state_values = chain.from_iterable(map(dict.values, parameter_states))
+        # ``tensors`` are plain. The owner of each is itself, or the subclass that wraps it.
         owners, tensors = _unwrap_tensors([*parameters, *engine_tensors, *state_values])
         addresses = [tensor.data_ptr() for tensor in tensors]
         if hasattr(torch._C, "_storage_Use_Count"):
@@ -111,6 +114,7 @@ def _find_aliased(tensors: list[torch.Tensor], parts: dict[str, Any]) -> frozens
 
     Memory that torch cannot resize counts too: it may belong to NumPy, a file or a process.
     """
+    # We can account for the tensors themselves, and for fully_shard's own aliases of them.
     known_users: list[Any] = [*tensors, *_padded_shards(parts)]
     # A view's base is harmless, because the two share their version counter.
     known_users += [

@@ -27,8 +27,11 @@ def load_optimizer(
 ) -> None:
     """Load a saved ``state_dict`` into an optimizer, with shards converted to the current layout.
 
-    ``replaced``: see ``OriginalArrays``. Raises StateError, ValueError.
+    We read into the optimizer's own tensors, except at the paths in ``replaced``. Training had put
+    other tensors there, and something may still use the original ones. Raises StateError and
+    ValueError.
     """
+    # Of a ZeroRedundancyOptimizer, load only this rank's share, into its inner optimizer.
     if is_zero_optimizer(optimizer):
         state = localize_zero_state(optimizer, state)
         optimizer = optimizer.optim
@@ -64,7 +67,8 @@ def _read_parameter_states(
 ) -> Any:
     """Read the "state" entry of a saved ``state_dict``, into the optimizer's tensors if possible.
 
-    ``param_ids`` has the saved id of each of the ``params``.
+    ``param_ids`` has the saved id of each of the ``params``. The tensors at the ``replaced`` paths
+    must not be overwritten, because something else may use them.
     """
     # An optimizer with its own way of loading may keep its state on the CPU.
     keeps_state_on_device = type(optimizer).load_state_dict is torch.optim.Optimizer.load_state_dict
@@ -85,10 +89,12 @@ def _read_parameter_states(
                     saved,
                     param,
                     live=reusable.get(key),
+                    # torch usually keeps the step count on the CPU.
                     upload=keeps_state_on_device and key != "step",
                 )
                 for key, saved in states[param_id].items()
             }
+    # Read whatever is still only a reference into the snapshot.
     return load_tree(states)
 
 
@@ -100,14 +106,17 @@ def _restore_value(
     We reuse ``live``, the optimizer's current value, if it fits. torch then has nothing to upload.
     If there is none, ``upload`` says whether to allocate the new tensor on the parameter's device.
     """
+    # The fast path reads straight into the final tensor.
     target = allocate_tensor(saved, param, upload) if live is None else live
     if read_into(reads, path, saved, target):
         return target
+    # A scalar, such as the step count, has no layout to adapt, so it can join the batch too.
     is_scalar_tensor = (
         isinstance(saved, SavedArray) and saved.spec.kind == "torch" and not saved.shape
     )
     if live is None and is_scalar_tensor:
         return reads.read_into_new(saved)
+    # The slow path reads the value now, and converts it to the parameter's sharding.
     value = fit_layout(path, saved, param)
     if live is not None and write_in_place(live, value):
         return live

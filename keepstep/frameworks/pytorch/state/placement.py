@@ -1,6 +1,11 @@
 """Notes which tensors of a tree are on an accelerator, so that a restore can put them there again.
 
 Snapshots hold only their bytes.
+
+A "placement" lists the paths of the tensors on each device. Its key is an offset from the rank's
+own device, because a rank may get another one after a restart. A "node" is the saved form of a
+tensor subclass. A ``SavedArray`` is an array that is still in the snapshot. A ``ReadBatch`` fills
+its targets only when its ``with`` block ends.
 """
 
 from __future__ import annotations
@@ -84,6 +89,8 @@ def _place_array(
 
     ``live`` is None if there is no array that we may fill.
     """
+    # Prefer to read straight into the final array: ``live``, or a new one on the device. Otherwise
+    # load the value now, and copy it below.
     if isinstance(value, SavedArray):
         if live is not None and value.can_fill(live) and live.shape == value.shape:
             reads.add(value, live)

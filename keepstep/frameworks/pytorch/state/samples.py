@@ -1,6 +1,10 @@
 """Chooses what a sketch samples of a module or an optimizer.
 
-Their ``state_dict`` would take too long at every step.
+A sketch is a small sample of a rank's state around a step. Comparing sketches shows whether a
+restart is exact. A ``state_dict`` would take too long at every step. So we choose a few values
+once, and return a function that yields them as (path, kind, value). The ``ReadingKind`` says what a
+difference in a value proves. ``choose_arrays`` picks up to ``MAJOR_ARRAYS`` matrices, which get the
+given kind, and a few vectors, which are MINOR because they may be all rounding noise.
 """
 
 from __future__ import annotations
@@ -46,6 +50,7 @@ def choose_from_module(module: torch.nn.Module) -> LeafSelector:
     chosen = choose_arrays(trained, ReadingKind.WEIGHT) | dict.fromkeys(
         pick_evenly(untrained_paths, MINOR_ARRAYS), ReadingKind.ARRAY
     )
+    # Look the tensors up by path at each step, because the script may replace them.
     getters = [(f"/{path}", kind, attrgetter(path)) for path, kind in chosen.items()]
 
     def select(part: torch.nn.Module) -> SelectedLeaves:
@@ -67,6 +72,7 @@ def choose_from_optimizer(optimizer: torch.optim.Optimizer) -> LeafSelector:
         for param_index, param in enumerate(group["params"])
         if optimizer.state.get(param)
     }
+    # A position is (group, index in it). Take only the main choices, without the MINOR ones.
     positions = [
         position
         for position, kind in choose_arrays(params_with_state, ReadingKind.ARRAY).items()

@@ -3,6 +3,12 @@ ZeroRedundancyOptimizer.
 
 Each rank saves its piece with its position in the whole array, without a collective operation. The
 state can be restored with the same layout, with another one, or without sharding.
+
+A sharded node is ``{SHARDED: whole shape, "placements": names, "pieces": [[offset, array], ...]}``.
+A "box" is a rectangular part of an array, and a piece that is not a box has the offset None. A
+subclass node has a tensor subclass's plain tensors under "inner". A ``SavedArray`` is an array that
+is still in the snapshot, and a "live" tensor is one that the script has now. A "zero" optimizer is
+a ZeroRedundancyOptimizer, whose ``optim`` updates this rank's share of the parameters.
 """
 
 from __future__ import annotations
@@ -82,6 +88,7 @@ def tensor_to_node(value: Any) -> Any:
     def inner_to_node(inner: torch.Tensor) -> Any:
         if inner.shape == local.shape:
             return make_sharded_node(shape, placement_names, offset, inner)
+        # Such as quantization scales. They are not a box of the whole, so they get no offset.
         return make_sharded_node(shape, [*placement_names, BLOCKS_PLACEMENT], None, inner)
 
     return flatten_subclass(local, whole=value, convert=inner_to_node)
@@ -133,6 +140,7 @@ def optimizer_nodes(state: dict[str, Any]) -> dict[str, Any]:
             for param_id, entry in param_states.items()
         }
 
+    # With ``keys``, ``_pack_lazily`` can put off the conversion, which is slow.
     keys = None
     if len(param_states) == len(state["state"]):  # only then do the keys tell the whole structure
         keys = (list(param_states), list(map(list, param_states.values())))
@@ -145,8 +153,14 @@ def _pack_lazily(
 ) -> Any:
     """Return ``tree`` with nodes for its tensor subclasses, or a stand-in that builds it on demand.
 
-    ``values`` are the tree's leaves, and ``convert`` builds the tree with nodes. ``keys`` identify
-    its structure. Without them, or with subclasses other than DTensor, we must convert at once.
+    ``values`` are the tree's leaves, ``keys`` identify its structure, and ``convert`` builds the
+    tree with nodes. There are three cases:
+
+    - Without tensor subclasses, the tree needs no nodes.
+    - Without ``keys``, or with leaves other than plain tensors and DTensors of those, we must
+      convert at once.
+    - Otherwise return ``PackedArrays``. If keys and layouts are as in an earlier snapshot, the next
+      one needs only the local tensors, and skips the slow conversion.
     """
     other_types = set(map(type, values)) - PLAIN_TENSOR_TYPES
     if not any(issubclass(kind, torch.Tensor) for kind in other_types):
@@ -172,7 +186,9 @@ def fit_module(state: Mapping[str, Any], live: Mapping[str, Any]) -> dict[str, A
 def read_into(reads: ReadBatch, path: str, value: Any, live: Any) -> bool:
     """Let ``reads`` copy a saved array or its shards straight into the tensor or DTensor ``live``.
 
-    Return False if they need ``fit_layout``. Raises StateError naming the tensor.
+    That works if both have the same whole shape and type, and if all their shards are boxes.
+    Otherwise return False, and the caller needs ``fit_layout``. Raises StateError naming the
+    tensor.
     """
     node = _make_single_shard_node(value) if isinstance(value, SavedArray) else value
     if not is_sharded_node(node) or not isinstance(live, torch.Tensor):
@@ -225,7 +241,8 @@ def allocate_tensor(value: Any, param: torch.Tensor, upload: bool) -> torch.Tens
     if is_lazy(param) or not is_saved_tensor or not shape or tuple(shape) != param.shape:
         return None
     if type(param) in PLAIN_TENSOR_TYPES:
-        # torch casts a tensor of another type, which would make a second one on the device.
+        # ``load_state_dict`` casts a tensor of another type than its parameter. Keep such a tensor
+        # on the CPU, or the device would hold both versions.
         device = param.device if upload and piece.dtype == param.dtype else "cpu"
         return torch.empty_like(param, dtype=piece.dtype, device=device)
     if not isinstance(param, DTensor):
@@ -242,9 +259,11 @@ def allocate_tensor(value: Any, param: torch.Tensor, upload: bool) -> torch.Tens
 
 
 def fit_layout(path: str, value: Any, live: Any, device: torch.device | None = None) -> Any:
-    """Convert ``value``, a node or tensor, to the layout of the tensor or DTensor ``live``.
+    """Read a saved ``value`` in the layout of the tensor or DTensor ``live``.
 
-    Shards and subclasses go to ``device``, or else to that of ``live``."""
+    ``value`` may be a node, a tensor, or any other value, which we only load. Shards and subclasses
+    go to ``device``, or else to that of ``live``. Raises StateError naming ``path``.
+    """
     if not is_sharded_node(value) and not is_subclass_node(value):
         is_tensor = (
             value.spec.kind == "torch"
@@ -285,8 +304,10 @@ def match_strides(param: torch.Tensor, value: Any) -> Any:
 def _convert_node(node: dict[str, Any], live: Any, device: torch.device) -> torch.Tensor:
     """Build the tensor of a sharded or a subclass node. It is a DTensor if ``live`` is one."""
     if is_subclass_node(node):
+        # Let the saved subclass name the classes that the script's own tensor uses.
         allow_settings(live)
     shape = torch.Size(node["shape"] if is_subclass_node(node) else node[SHARDED])
+    # The live tensor is not sharded, so read the whole array.
     if not isinstance(live, DTensor):
         if is_subclass_node(node):
             return _read_local_shard(node, whole_box(shape), placements=(), device=device)
@@ -295,7 +316,8 @@ def _convert_node(node: dict[str, Any], live: Any, device: torch.device) -> torc
         placements = tuple(live.placements)
         stride = live.stride()
     else:
-        # State with another shape than its parameter, such as factors, keeps its placements.
+        # Optimizer state may have another shape than its parameter, as Adafactor's factors do. Then
+        # the parameter's placements do not apply, so use the saved ones.
         placements = _parse_placements(node.get("placements", ()), live.device_mesh.ndim)
         stride = torch.empty(shape, device="meta").stride()
     box = (
@@ -326,6 +348,7 @@ def _read_local_shard(
             name: _read_local_shard(inner_node, box, placements, device, node["shape"])
             for name, inner_node in node["inner"].items()
         }
+        # Work out the local shape of the subclass. Without a box, its largest tensor shows it.
         if outer_shape and outer_shape != node["shape"]:
             local_shape = node["shape"]  # it stays whole, like the scales of an outer subclass
         elif box:
@@ -341,7 +364,9 @@ def _read_local_shard(
                 "it is a tensor subclass that was saved without shards, and cannot be split. "
                 "Use the old layout"
             )
+        # It has the shape of its subclass, so we can cut it like the subclass itself.
         node = make_sharded_node(outer_shape, [], (0,) * len(outer_shape), node)
+    # Only boxes can be resharded. Quantization scales and other shards need the saved layout.
     if BLOCKS_PLACEMENT in node["placements"]:
         return _load_unchanged_piece(node, [*placements, BLOCKS_PLACEMENT]).to(device)
     if box:
@@ -389,6 +414,7 @@ def _compute_local_box(
         return ShardBox((), (0,))
     local_shape = list(shape)
     offset = [0] * len(shape)
+    # Each dimension of the mesh splits what the earlier ones have left to this rank.
     for placement, index, rank_count in zip(placements, coordinate, mesh.shape, strict=True):
         if isinstance(placement, Shard):
             dim = placement.dim
@@ -446,6 +472,7 @@ def localize_zero_state(zero: ZeroRedundancyOptimizer, state: dict[str, Any]) ->
             f"it has {len(zero.param_groups)} parameter groups, "
             f"but the saved state has {len(state['param_groups'])}"
         )
+    # The outer optimizer and the local one have separate groups, and both need the settings.
     for group, local_group, saved in zip(
         zero.param_groups, zero.optim.param_groups, state["param_groups"], strict=True
     ):

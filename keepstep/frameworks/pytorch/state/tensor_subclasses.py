@@ -3,6 +3,10 @@ plain tensors, and back.
 
 It uses ``__tensor_flatten__``, which torch.compile needs too. Nothing is pickled, and a restore
 imports nothing.
+
+That method returns the names of a subclass's "inner" tensors, and its "settings": whatever else it
+needs to rebuild itself. A checkpoint may come from anyone, so an allowlist limits the classes and
+functions that saved settings may name.
 """
 
 from __future__ import annotations
@@ -65,6 +69,8 @@ def flatten_subclass(
             "Return only numbers, strings, data types, enums, "
             "and containers or dataclasses of those"
         ) from None
+    # An inner tensor may be a subclass too. It stands for a shard of ``whole`` only if it has the
+    # shape of this tensor. Others, such as scales, count as whole themselves.
     inner_nodes = {
         name: flatten_subclass(
             inner_tensor, whole if inner_tensor.shape == tensor.shape else inner_tensor, convert
@@ -123,6 +129,7 @@ def unflatten_subclass(
             raise StateError(
                 f"it was saved as a {name}, which is not a tensor class with __tensor_unflatten__"
             )
+        # Settings refer to no other saved object, and we change no file paths in them.
         settings = ValueLoader(
             KnownObjects({}), _allowlist_of(kind), FolderRelocation(current_folders())
         ).load(load_tree(node["settings"]), "")
@@ -132,6 +139,7 @@ def unflatten_subclass(
         raise StateError(
             f"it was saved as a {name}, which needs {missing}. Import that before run.restore"
         ) from error
+    # The saved strides are those of the whole tensor. A shard gets contiguous ones.
     stride = (
         node["stride"]
         if list(shape) == node["shape"]

@@ -21,8 +21,9 @@ _modules_to_reshard: WeakSet[FSDPModule] = WeakSet()  # those whose state a snap
 def reshard_at_each_step(model: Module) -> None:
     """Register a model that a snapshot may read, so that each step frees its gathered weights.
 
-    Reading frees the weights that an evaluation has left gathered. If only some ranks took that
-    snapshot, only they would gather again.
+    An evaluation may leave the weights gathered, and reading the model's state frees them. If only
+    some ranks took that snapshot, only they would start the collective that gathers them again. So
+    all ranks free them at each step.
     """
     check_fully_shard(model)
     _modules_to_reshard.update(
@@ -36,6 +37,7 @@ def check_fully_shard(model: Module) -> None:
     for module in modules:
         FULLY_SHARD.check(FSDPModule=module)
         state = module._get_fsdp_state()
+        # Older versions have a single group under another name, so check for that.
         if not hasattr(state, "_fsdp_param_groups"):
             FULLY_SHARD.check(FSDPState=state)
     for group in fsdp_groups(modules):
@@ -69,6 +71,7 @@ def is_sharded_over_all(parts: dict[str, Any]) -> bool:
     modules = [
         module for part in parts.values() if isinstance(part, Module) for module in part.modules()
     ]
+    # fully_shard has a mesh for each group of parameters. The loop below covers the other FSDP.
     meshes = (
         getattr(getattr(group, "mesh_info", None), "mesh", None) for group in fsdp_groups(modules)
     )
@@ -82,10 +85,11 @@ def is_sharded_over_all(parts: dict[str, Any]) -> bool:
 
 
 def find_unreduced_params(modules: Sequence[Module]) -> Iterator[Tensor]:
-    """Yield the parameters with an unreduced gradient, as an optimizer knows them.
+    """Yield the parameters whose gradient FSDP has not reduced to a shard yet.
 
-    Raises StateError. We look at the gradients, because a context manager like ``no_sync`` has
-    reset its switch by the time of ``run.step``.
+    They are the objects that an optimizer knows. The first loop covers FullyShardedDataParallel,
+    and the second covers fully_shard. We look at the gradients, because a context manager like
+    ``no_sync`` has reset its switch by the time of ``run.step``. Raises StateError.
     """
     for module in modules:
         if not isinstance(module, FullyShardedDataParallel) or not module._handle:
@@ -97,11 +101,13 @@ def find_unreduced_params(modules: Sequence[Module]) -> Iterator[Tensor]:
             shard.shape,
             shard.dtype,
         ):
+            # An optimizer has the original parameters only with ``use_orig_params``.
             yield from flat._params or [flat]
     for group in fsdp_groups(modules):
         for param in group.fsdp_params:
             # The first forward pass sets ``unsharded_param``.
             whole_grad = param.unsharded_param.grad if hasattr(param, "unsharded_param") else None
+            # A gradient may wait on the gathered parameter, in an accumulator, or half reduced.
             unreduced = (whole_grad, param.unsharded_accumulated_grad, group._partial_reduce_output)
             if any(gradient is not None for gradient in unreduced):
                 yield param.sharded_param

@@ -1,5 +1,12 @@
-"""Announces whatever is about to change or free the tensors of a copy in the background, or to make
-an alias that could.
+"""Makes a script wait before it changes or frees tensors that a snapshot is still copying.
+
+A snapshot may copy weights and optimizer state in the background, during the next step. Our hooks
+call its "gate", which returns once that copy is safe. ``before_change`` precedes an update on the
+current stream. ``before_use`` precedes any other access to a range of memory. ``before_capture``
+precedes the capture of a CUDA graph.
+
+Other writes show in a tensor's version counter. Writes through an alias such as ``tensor.data`` do
+not, so we also wait before the script makes one.
 """
 
 from __future__ import annotations
@@ -29,6 +36,7 @@ def announce_updates(gate: CopyGate) -> contextlib.ExitStack | None:
         BACKGROUND_COPIES.attempt(
             lambda: [hooks.enter_context(hook) for hook in _install_hooks(gate)]
         )
+        # A failure has turned the patch off. Then the ``with`` removes the hooks installed so far.
         return hooks.pop_all() if BACKGROUND_COPIES.is_on else None
 
 
@@ -38,6 +46,7 @@ def _install_hooks(gate: CopyGate) -> Iterator[Any]:
     before_change = torch.compiler.disable(gate.before_change)
     guard_change = partial(_prepend_call, before_change)
     guard_freeing = partial(_guard_freeing_method, gate)
+    # First, the usual ways to change weights.
     yield register_optimizer_step_pre_hook(_make_optimizer_hook(before_change))
     yield BACKGROUND_COPIES.decorate(torch.nn.Module, load_state_dict=guard_change)
     engine_class = getattr(sys.modules.get("deepspeed"), "DeepSpeedEngine", None)
@@ -65,6 +74,7 @@ def _install_hooks(gate: CopyGate) -> Iterator[Any]:
             replay=guard_change,
             capture_begin=partial(_prepend_call, gate.before_capture),
         )
+    # Resizing a storage, or moving it to shared memory, frees the memory that the copy reads.
     yield BACKGROUND_COPIES.decorate(
         torch.UntypedStorage,
         resize_=guard_freeing,
@@ -75,7 +85,11 @@ def _install_hooks(gate: CopyGate) -> Iterator[Any]:
 
 
 def _make_optimizer_hook(before_change: Callable[[], None]) -> Any:
-    """Return a hook for ``Optimizer.step`` that calls ``before_change`` just before the update."""
+    """Return a hook for ``Optimizer.step`` that calls ``before_change`` just before the update.
+
+    If ``step`` gets a closure, the hook returns new arguments, with a closure that waits at its
+    end. So the copy can go on during the forward and backward pass.
+    """
 
     def wait_after(closure: Callable[..., Any]) -> Any:
         @wraps(closure)  # an optimizer may use its attributes
@@ -100,7 +114,8 @@ def _make_optimizer_hook(before_change: Callable[[], None]) -> Any:
 
     def hook(optimizer: Optimizer, args: tuple[Any, ...], options: dict[str, Any]) -> Any:
         if torch.compiler.is_compiling() and _needs_one_graph():
-            # Waiting would break the graph. The change is noticed, and copies block from then on.
+            # Waiting would break the graph, which ``fullgraph=True`` forbids. The snapshot then
+            # notices the change afterward, and later ones no longer copy in the background.
             return None
         return uncompiled(args, options)
 
@@ -155,8 +170,8 @@ class _GuardedProperty(_GuardedMethod):
 
 def _before_data_access(gate: CopyGate, tensor: torch.Tensor) -> None:
     """Wait for the background copy before the script reads or assigns ``tensor.data``."""
-    # Each forward pass uses ``data`` of a flattened parameter, and would wait. Its shard counts as
-    # aliased, so a write shows in its sum.
+    # FSDP and ZeRO 3 use ``data`` of a flattened parameter in each forward pass, which must not
+    # wait. Its shard counts as aliased, so the snapshot notices a write by the sum of its values.
     if is_flattened(tensor):
         return
     if isinstance(tensor, torch.nn.Parameter | DTensor):

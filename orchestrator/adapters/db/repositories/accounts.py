@@ -63,6 +63,7 @@ class SqlAccounts:
         Return False if the name is taken.
         """
         with write_transaction(self._engine) as connection:
+            # The token that asks must still be an admin's, and must stay so until we commit.
             lock_creator(connection, token.created_with, Permission.ADMINISTER)
             if not insert_new(connection, USERS, [encode_row(USERS, user)], ("name",)):
                 return False
@@ -71,9 +72,10 @@ class SqlAccounts:
         return True
 
     def save_user(self, user: UserRecord, token_id: str | None) -> list[str]:
-        """Change a user, and end what only their old role could create.
+        """Change a user, and revoke the tokens and targets that their new role could not create.
 
-        Raises ForbiddenError unless ``token_id`` is still an admin's.
+        Return a description of each revoked one. ``token_id``: the token that asks for the change.
+        Raises ForbiddenError unless it is still an admin's.
         """
         with write_transaction(self._engine) as connection:
             lock_creator(connection, token_id, Permission.ADMINISTER)
@@ -85,9 +87,10 @@ class SqlAccounts:
             return revoke_beyond_role(connection, user)
 
     def remove_user(self, name: str) -> list[str]:
-        """Remove a user with all tokens.
+        """Remove a user with all tokens, and return a description of each revoked credential.
 
-        A later user of that name does not inherit their uploads.
+        Also forget which bundles and uploads the user owns or has begun to send, so that a later
+        user of that name does not inherit them.
         """
         with write_transaction(self._engine) as connection:
             connection.execute(
@@ -113,9 +116,10 @@ class SqlAccounts:
         expired_before: float,
         needs: Permission = Permission.VIEW,
     ) -> None:
-        """Add a token, and forget those that expired long ago.
+        """Add a token, and forget those that expired before the Unix time ``expired_before``.
 
-        Raises ForbiddenError if its creator has lost the permission ``needs``.
+        Raises ForbiddenError if the token that asks, ``token.created_with``, has been revoked or
+        has lost the permission ``needs``.
         """
         with write_transaction(self._engine) as connection:
             lock_creator(connection, token.created_with, needs)

@@ -37,9 +37,10 @@ class SqlAudit:
     def page(
         self, filters: Mapping[str, str], since: float | None, limit: int, after: str | None
     ) -> tuple[list[AuditRecord], str | None]:
-        """Return entries with these values, newest first, and the next cursor.
+        """Return a page of entries, newest first, and the next cursor.
 
-        Raises BadCursorError.
+        ``filters``: the value that each named column must have. ``since``: Unix seconds. ``after``:
+        the cursor from the previous page. Raises BadCursorError.
         """
         query = select(AUDIT).filter_by(
             **{name: escape_column(wanted) for name, wanted in filters.items()}

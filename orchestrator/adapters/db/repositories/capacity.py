@@ -34,11 +34,13 @@ class SqlCapacity:
     def sums(
         self, since: float, until: float, price_changes: Collection[float]
     ) -> list[CapacitySum]:
-        """Return the GPU seconds by day and labels, oldest first.
+        """Return the GPU seconds by day and node labels, oldest first.
 
-        No sum reaches across one of ``price_changes``. Times are Unix seconds.
+        Each sum gets one price, so a day is split at each of ``price_changes``. Times are Unix
+        seconds.
         """
         start = CAPACITY.c.start
+        # ``_AMOUNTS`` names the columns of seconds, in the order of the fields of GpuCapacity.
         query = select(
             func.min(start), CAPACITY.c.labels, *(func.sum(CAPACITY.c[name]) for name in _AMOUNTS)
         )

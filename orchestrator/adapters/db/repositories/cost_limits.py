@@ -37,11 +37,13 @@ class SqlCostLimits:
         notifications: Sequence[Notification] = (),
         fence: int | None = None,
     ) -> OwnerT | None:
-        """Save a cost limit with its events and notifications.
+        """Save the cost limit of a job or project, with its events and notifications.
 
-        Return the owner with its new limit; None if its limit has changed since it was read.
+        Return the owner with its new limit. If the stored limit is no longer the one in ``owner``,
+        save nothing and return None.
 
-        Raises LeaseLost.
+        ``fence``: the leading server's, or None for a user's request. Raises LeaseLost if another
+        server leads now.
         """
         if isinstance(owner, Job):
             table = JOBS
@@ -52,6 +54,7 @@ class SqlCostLimits:
         changed = replace(owner, cost_limit=limit)
         old_json = encode_row(table, owner, ["cost_limit"])["cost_limit"]
         new_json = encode_row(table, changed, ["cost_limit"])["cost_limit"]
+        # A job's version does not cover its limit, so compare the stored JSON itself.
         update_if_unchanged = (
             update(table)
             .where(is_owner, table.c.cost_limit == old_json)
@@ -62,7 +65,7 @@ class SqlCostLimits:
                 guard_lease(connection, fence)
             if not connection.execute(update_if_unchanged).rowcount:
                 return None
-            if isinstance(owner, Job):
+            if isinstance(owner, Job):  # projects have no events
                 insert_events(connection, owner, events)
             add_notifications(connection, notifications)
             wake_servers(connection)

@@ -1,7 +1,11 @@
 """Sweeps and studies in SQL: their members, their decisions and their reports.
 
-A decision is saved in one transaction, guarded by the set's version and the server's fence. So a
-member never starts twice.
+A "set" is a sweep or a study. It has a row in JOBS like any job, with its progress in
+``set_state``. Each of its members has a row in MEMBERS, and a job of its own once it has started. A
+rung is a step at which a sweep pauses its members to compare them.
+
+A decision is saved in one transaction, guarded by the set's version and the server's fence (the
+number of its lease). So a member never starts twice.
 """
 
 from __future__ import annotations
@@ -76,10 +80,14 @@ class SqlExperiments:
         )
 
     def parents(self, jobs: Sequence[Job]) -> dict[str, AwaitedJob]:
-        """Return by id the jobs that ``jobs`` await. Those among ``jobs`` are not read again."""
+        """Return by id the jobs that ``jobs`` wait for, as named in their ``after``.
+
+        Deleted jobs are left out. An awaited sweep comes with the id of its best member.
+        """
         awaited_ids = {job_id for job in jobs for job_id in job.chain.awaits}
         if not awaited_ids:
             return {}
+        # Plain jobs among ``jobs`` need no query. Sets do, to get their best member.
         parents = {
             job.id: AwaitedJob(job.name, job.state)
             for job in jobs
@@ -116,6 +124,8 @@ class SqlExperiments:
 
     def list_all_members(self, set_id: str) -> list[ExperimentMember]:
         """Return all members. One that was cancelled while it rested at a rung counts as failed."""
+        # The sweep no longer watches a member that rests, so its row misses a cancel. Its job shows
+        # it.
         cancelled = select(JOBS.c.id).filter_by(member_of=set_id, state=JobState.CANCELLED.value)
         cancelled_ids = {job_id for (job_id,) in self._read_rows(cancelled)}
         of_set = select(MEMBERS).where(MEMBERS.c.set_id == set_id)
@@ -127,7 +137,10 @@ class SqlExperiments:
         ]
 
     def ranked(self, set_id: str, maximize: bool, limit: int) -> list[MemberObservation]:
-        """Return the best members first."""
+        """Return the best members first: by the rung that they reached, then by their score.
+
+        Within a rung, members without a score come last. ``maximize``: higher scores are better.
+        """
         score = MEMBERS.c.score
         order = (
             MEMBERS.c.rung.desc(),
@@ -159,6 +172,7 @@ class SqlExperiments:
         ``new_jobs``: the jobs of ``decision.starts``, with their first events. Raises
         VersionConflictError, LeaseLost.
         """
+        # A starting member gets the id of its job only now.
         started = [
             replace(start.member, job_id=member_job.id)
             for start, (member_job, _) in zip(decision.starts, new_jobs, strict=True)
@@ -174,6 +188,7 @@ class SqlExperiments:
                 for member in (*decision.members, *started)
             ]
             upsert(connection, MEMBERS, member_rows, ("set_id", "number"))
+            # A promoted member may train on to ``stop_at``, the step of its next rung.
             for job_id, stop_at in decision.promotions.items():
                 connection.execute(
                     update(JOBS)
@@ -186,6 +201,7 @@ class SqlExperiments:
                 connection.execute(
                     insert(REPORTS), {"job_id": job.id, "report": encode_json(decision.findings)}
                 )
+            # A set notifies like a job, such as when it ends. That rule takes a JobUpdate.
             job_update = JobUpdate(job, attempt=None, events=tuple(decision.events))
             add_notifications(connection, build_job_notifications(job_update))
             wake_servers(connection)
@@ -208,9 +224,10 @@ class SqlExperiments:
 
 
 def take_over_members(connection: Connection, retry: Job) -> None:
-    """Give the retry of a sweep the members of the original.
+    """Copy the member rows of a sweep to its retry.
 
-    Those without a result at the current rung run again.
+    Members that were still active, or that failed at the current rung, become DUE and so run again.
+    The others keep their results.
     """
     assert retry.set_state is not None
     old = MEMBERS.c
@@ -234,14 +251,17 @@ def _insert_member_jobs(
     """Insert the jobs of new members with their first events. They get the set's secrets."""
     sealed = connection.execute(select(SECRETS.c.sealed).where(SECRETS.c.job_id == set_id)).scalar()
     for job, event in new_jobs:
-        # The set outlives its members, and holds the references of their paths.
+        # Record only the data that a member names by id. The set holds the references for the paths
+        # in its spec, and outlives its members.
         insert_job(connection, job, event, sealed, list_named_references(job.spec, job.origin))
 
 
 def _cancel_members(connection: Connection, job: Job) -> None:
     """Pass the cancel request of the set ``job`` on to its members that have not ended.
 
-    One call reaches only the oldest CANCEL_BATCH of the suspended ones.
+    Thousands of members may be suspended at a rung, and cancelling all at once would make a
+    reconciler pass too long. So one call reaches only the oldest CANCEL_BATCH of them, and later
+    decisions call again.
     """
     is_member = JOBS.c.member_of == job.id
     suspended = JobState.SUSPENDED.value
@@ -257,6 +277,7 @@ def _cancel_members(connection: Connection, job: Job) -> None:
         "grace_s": job.grace_s,
         "forced": job.forced,
     }
+    # Skip members that have the request already, unless it has become a forced one.
     lacks_request = or_(
         JOBS.c.desired != DesiredJobState.CANCEL.value,
         JOBS.c.forced.is_(False) if job.forced else false(),
@@ -273,8 +294,10 @@ def _cancel_members(connection: Connection, job: Job) -> None:
 def find_active_experiment(connection: Connection, job_id: str) -> str | None:
     """Return the id of a sweep or study that still needs a job, or None.
 
-    That is an active set that has the job as a member. If the job is a set itself, it is a retry
-    that has taken over some of its members.
+    There are two cases:
+
+    - The job is a member of a set that has not ended.
+    - The job is a set itself, and its retry has taken over some of its members.
     """
     set_ids = select(MEMBERS.c.set_id).join(JOBS, JOBS.c.id == MEMBERS.c.set_id)
     active_sets = set_ids.where(

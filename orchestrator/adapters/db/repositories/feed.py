@@ -1,4 +1,9 @@
-"""The events of all jobs and nodes as one list, newest first."""
+"""The events of all jobs and nodes as one list, newest first.
+
+The two kinds come from the tables EVENTS and NODE_EVENTS. A topic is a group of notable reasons.
+"Trouble" is an event that the overview shows as a problem, and ``ENDED_BY`` maps some of its
+reasons to the reason of the event that ends it. The members of sweeps and studies are left out.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +85,7 @@ class SqlFeed:
             )
             job_events = job_events.where(EVENTS.c.reason.in_(job_reasons))
             node_events = node_events.where(NODE_EVENTS.c.reason.in_(node_reasons))
+        # Read a whole page from each table, and one more row to see whether another page follows.
         # Limit first and join the jobs afterwards, so that an index provides the order.
         newest = _select_newest(job_events, EVENTS, limit + 1, last_key).subquery()
         job_events = select(newest, JOBS.c.name, JOBS.c.state).join(
@@ -104,10 +110,14 @@ class SqlFeed:
         node_conditions = (NODE_EVENTS.c.reason.in_(_NODE_TROUBLE), NODE_EVENTS.c.at > since)
         is_in_service = func.coalesce(NODE_EVENTS.c.node, "").in_(nodes_in_service)
         with read_transaction(self._engine) as connection:
+            # ``subjects`` counts lost attempts, and is 0 for other trouble. ``repeats`` counts
+            # events.
             items = [
                 _build_job_item(row, count=row.subjects or row.repeats)
                 for row in connection.execute(job_trouble)
             ]
+            # For nodes, one item covers all with the same reason, and ``subjects`` counts those
+            # nodes. Group the nodes that are back in service apart from the others.
             for is_over in (True, False):
                 conditions = (*node_conditions, is_in_service if is_over else ~is_in_service)
                 node_trouble = _select_grouped(NODE_EVENTS, conditions, subject=NODE_EVENTS.c.node)
@@ -119,6 +129,8 @@ class SqlFeed:
 
     def _select_job_trouble(self, since: float) -> Select[Any]:
         """Select the newest event of each job for each kind of trouble, and for its end."""
+        # An ending event, such as a committed checkpoint, is routine. Select it only for jobs that
+        # had trouble that it can end.
         earlier = EVENTS.alias()
         troubled_job_ids = select(earlier.c.job_id).where(
             earlier.c.reason.in_([*map(str, ENDED_BY)]), earlier.c.at > since
@@ -138,7 +150,7 @@ class SqlFeed:
         )
 
     def summary(self, since: float) -> FeedCounts:
-        """Count what happened after the Unix time ``since``."""
+        """Count the ended jobs, notable events and troubled nodes after the Unix time ``since``."""
         ended = (
             select(JOBS.c.state, func.count())
             .where(JOBS.c.ended_at > since, *self._job_conditions)
@@ -213,15 +225,20 @@ def _sort_key(item: FeedItem) -> tuple[float, int, int]:
 def _select_newest(
     query: Select[Any], table: Table, limit: int, last_key: cursors.CursorKey | None
 ) -> Select[Any]:
-    """Select the newest ``limit`` rows that are older than the item with this ``_sort_key``."""
+    """Select the newest ``limit`` rows of ``table`` that come after a cursor.
+
+    ``last_key``: the ``_sort_key`` of the previous page's last item, which may be from the other
+    table. None selects the first page.
+    """
     if last_key is not None:
         at, last_kind, last_id = last_key
         kind = 1 if table is EVENTS else 0
-        # Which rows count as older among those with the same time.
-        wins_tie: ColumnElement[bool]
+        # A row with the same time as the cursor belongs on this page if it counts as older: within
+        # one table by its lower id, and across tables if it is a node's event.
+        is_older_at_same_time: ColumnElement[bool]
         if kind == last_kind:
-            wins_tie = table.c.id < last_id
+            is_older_at_same_time = table.c.id < last_id
         else:
-            wins_tie = false() if table is EVENTS else true()
-        query = query.where(table.c.at <= at, or_(table.c.at < at, wins_tie))
+            is_older_at_same_time = false() if table is EVENTS else true()
+        query = query.where(table.c.at <= at, or_(table.c.at < at, is_older_at_same_time))
     return query.order_by(table.c.at.desc(), table.c.id.desc()).limit(limit)

@@ -43,6 +43,11 @@ def read_samples(connection: Connection, table: Table, owner: str) -> list[GpuSa
 def _write_samples(
     connection: Connection, table: Table, by_owner: Mapping[str, Sequence[GpuUsage]], at: float
 ) -> None:
+    """Save one sample for each node or job in ``by_owner``.
+
+    ``history_slot`` maps the time to one of a fixed number of rows, so a new sample overwrites an
+    old one and the table needs no pruning.
+    """
     slot = history_slot(at)
     samples = {
         owner: _SAMPLE.dump_json(summarize_gpus(gpus, at)).decode()

@@ -1,4 +1,9 @@
-"""Queries for lists of jobs: filters, and pages in two orders."""
+"""Queries for lists of jobs: filters, and pages in two orders.
+
+A list consists of sections, each sorted by one time column. The newest-first list has one section.
+The active-first list has one for each active state, then one for the ended jobs. A "set" is a sweep
+or a study.
+"""
 
 from __future__ import annotations
 
@@ -103,6 +108,7 @@ def read_job_page(
     last_key = None if after is None else cursors.decode_cursor(kind, after, (int, float, str))
     # One more job shows whether another page follows.
     keys = _read_keys(connection, sections, conditions, limit + 1, last_key)
+    # End the page where its specs get too long together, but always return one job.
     running_lengths = accumulate(row.spec_length for _, row in keys[:limit])
     fitting = [length for length in running_lengths if length <= PAGE_CHARACTERS]
     page_size = max(1, len(fitting))
@@ -121,7 +127,11 @@ def _read_keys(
     count: int,
     last_key: cursors.CursorKey | None,
 ) -> list[tuple[int, Row[Any, Any, Any, Any]]]:
-    """Return the section's number and the key columns of up to ``count`` jobs after a cursor."""
+    """Return the section's number and the key columns of up to ``count`` jobs after a cursor.
+
+    ``last_key``: the section's number, the time and the id of the previous page's last job. None
+    starts at the beginning.
+    """
     first_section, *last_time_and_id = last_key or (0,)
     keys: list[tuple[int, Row[Any, Any, Any, Any]]] = []
     for number, (in_section, time, oldest_first) in enumerate(sections):
@@ -129,6 +139,7 @@ def _read_keys(
             continue
         order = (time, JOBS.c.id) if oldest_first else (time.desc(), JOBS.c.id.desc())
         query = _SELECT_KEYS.where(in_section, *conditions).order_by(*order)
+        # Continue after the cursor in its own section. Later sections start at their top.
         if last_time_and_id and number == first_section:
             position = tuple_(time, JOBS.c.id)
             border = tuple_(*map(literal, last_time_and_id))

@@ -2,6 +2,10 @@
 
 ``guard_lease`` checks the lease inside a transaction. No server can take the lease until that
 transaction ends; renewals still work.
+
+The ``fence`` grows with each new leader, so that writes of an earlier one can be refused. ``beats``
+grows with each renewal, which shows other servers that the holder lives. ``cluster`` names the Ray
+cluster in which jobs may run, and ``passed_at`` is when the leader last finished a pass.
 """
 
 from __future__ import annotations
@@ -62,7 +66,8 @@ class SqlLeases:
     def release(self, fence: int, *, cluster_gone: bool = False) -> None:
         """Give up the lease, unless another server has taken it.
 
-        It keeps naming its Ray cluster while attempts may still run there, unless ``cluster_gone``.
+        While attempts have not ended, the lease keeps naming their Ray cluster, so that no server
+        of another cluster starts those jobs again. ``cluster_gone`` clears the name in any case.
         """
         may_run = exists().where(ATTEMPTS.c.state.in_(_UNENDED_STATES))
         cluster = null() if cluster_gone else case((may_run, LEASES.c.cluster), else_=null())
@@ -100,7 +105,8 @@ class SqlLeases:
             "beats": after.beats,
             "passed_at": after.passed_at,
         }
-        # PostgreSQL locks the key for any assignment, even of the same value.
+        # Assign the fence only if it changes. PostgreSQL locks a key column for any assignment, so
+        # a renewal would wait for each transaction that has called ``guard_lease``.
         if after.fence != before.fence:
             values["fence"] = after.fence
         with write_transaction(self._engine) as connection:

@@ -1,6 +1,10 @@
 """The ledger in SQL: the periods in which jobs held nodes, including deleted jobs.
 
 Bookings are saved together with a decision about their job.
+
+A period is a part of one attempt, within one hour and on one set of nodes. Its ``shares`` describe
+that hardware, and it has a column of seconds for each bucket (a use of time, such as training or
+recovery). A "set" is a sweep or a study.
 """
 
 from __future__ import annotations
@@ -80,7 +84,7 @@ class SqlLedger:
     ) -> list[LedgerEntry]:
         """Sum up the selected periods, by their group and their hardware.
 
-        No sum reaches across one of ``price_changes`` (Unix seconds).
+        Each sum gets one price, so sums are also split at ``price_changes`` (Unix seconds).
         """
         source, group_key = _choose_grouping(selection.group_by)
         query = select(
@@ -199,12 +203,15 @@ def save_bookings(connection: Connection, step: JobUpdate) -> None:
     if step.attempt is None:
         return
     _save_periods(connection, step.job, step.attempt.number, step.periods)
+    # The job has failed without saving its last steps, so their time was wasted.
     if step.lost_steps:
         _write_off(connection, step.job, step.lost_steps)
+    # ``run_ended`` is the job's final outcome, as read from storage. It may come from an earlier
+    # attempt, which seemed lost although it had finished.
     ended = step.run_ended
     if ended is None or ended.timesheet is None or not 0 < ended.attempt < step.attempt.number:
         return
-    # The last timesheet of an earlier attempt has arrived only now, so correct that attempt.
+    # Correct the periods of that earlier attempt with its own record of its time, the timesheet.
     rows = connection.execute(
         select(ATTEMPTS).where(ATTEMPTS.c.job_id == step.job.id, ATTEMPTS.c.number == ended.attempt)
     ).all()
@@ -215,9 +222,10 @@ def save_bookings(connection: Connection, step: JobUpdate) -> None:
 
 
 def _write_off(connection: Connection, job: Job, steps: float) -> None:
-    """Book the job's newest ``steps`` as lost.
+    """Book the time of the job's newest ``steps`` as lost.
 
-    They may reach back over several hours and attempts.
+    The steps may reach back over several hours and attempts, so go through the periods from the
+    newest one until all steps are covered.
     """
     newest_first = (
         select(PERIODS)

@@ -89,6 +89,7 @@ def read_job_metrics(engine: Engine) -> JobMetrics:
 
     Raises Unavailable.
     """
+    # Counters and histograms include deleted jobs, whose shares are in the PAST_ tables.
     waits = _with_deleted(_WAITS, select(PAST_JOBS.c.queue_wait, PAST_JOBS.c.start)).c
     past = PAST_FAILURES.c
     past_failures = select(past.cause, past.kind, past.recovery_seconds, past.lost_steps)
@@ -124,9 +125,13 @@ def read_job_metrics(engine: Engine) -> JobMetrics:
                 (cause, kind): count for cause, kind, count in connection.execute(failure_counts)
             },
             checkpoints=_count(connection, select(func.count()).select_from(CHECKPOINTS)),
+            # A pending job has waited since its submit, its resume or its last attempt's end,
+            # whichever came last.
             waiting_since=min(
                 (_latest_time(times) for times in connection.execute(_WAITING)), default=None
             ),
+            # For each training job: its newest intact checkpoint, or its attempt's start if that is
+            # later.
             checkpointed_at={
                 job_id: _latest_time(times) for job_id, *times in connection.execute(_TRAINING)
             },

@@ -102,7 +102,11 @@ class SqlNodes:
         self._last_read: tuple[str | None, dict[str, NodeRecord]] = (None, {})
 
     def records(self) -> dict[str, NodeRecord]:
-        """Return all nodes by name. Only rows that have changed are fetched and parsed again."""
+        """Return all nodes by name. Only rows that have changed are fetched and parsed again.
+
+        There are two caches. If one text with all versions is unchanged, the last result still
+        holds. Otherwise each row is looked up by its name, version and ``seen_since``.
+        """
         cached = self._parsed
         last_versions, last_records = self._last_read
         with read_transaction(self._engine) as connection:
@@ -158,10 +162,12 @@ class SqlNodes:
         for job_id, places in sorted(json.loads(f"[{pairs}]"), key=lambda pair: pair[0]):
             for place in places:
                 jobs.setdefault(place["node_id"], []).append(job_id)
-        # A node that keeps the last copy of a job's state must not count as drained.
+        # A job on one node keeps a copy of its snapshots on another. If only that copy is left, the
+        # job holds the other node too, which must not count as drained. ``turn`` is the job's
+        # SchedulingStatus as JSON, and ``last_state_on`` is that node's id.
         for job_id, attempt, turn in last_states:
             copy = json.loads(turn)["copy"]
-            if copy["attempt"] == attempt:
+            if copy["attempt"] == attempt:  # else it is about an earlier attempt
                 jobs.setdefault(copy["last_state_on"], []).append(job_id)
         return jobs
 
@@ -217,6 +223,7 @@ class SqlNodes:
                 guard_lease(connection, fence)
             for change in plan.changes:
                 _write_record(connection, change.record)
+                # The node was known under other names before, and this record replaces those.
                 if change.former:
                     _move_history(connection, change.former, change.record.name)
             for record in plan.forget:
@@ -264,7 +271,7 @@ def _write_record(connection: Connection, record: NodeRecord) -> None:
 
 
 def _move_history(connection: Connection, former: Sequence[NodeRecord], name: str) -> None:
-    """Give the history of the ``former`` records to the node ``name``, and delete them.
+    """Give the history of a renamed node to its new ``name``, and delete its ``former`` records.
 
     Raises VersionConflictError.
     """
@@ -287,10 +294,10 @@ def _move_history(connection: Connection, former: Sequence[NodeRecord], name: st
 
 
 def _decode_record(columns: Mapping[str, Any]) -> NodeRecord:
-    """Parse a row.
+    """Return the record in a row, or a blank one if the row is damaged.
 
-    A damaged one must neither stop the rules for other nodes nor lose a cordon, so it becomes a
-    blank record.
+    A damaged row must neither stop the rules for other nodes nor lose a cordon. So the blank record
+    keeps the plain column ``wish``, which says whether the node is cordoned or drained.
     """
     try:
         return _RECORD.validate_python(decode_columns(NODES, columns))

@@ -2,6 +2,9 @@
 
 A notification is saved in ``notices`` with its cause. The leader then moves it to ``deliveries``,
 once for each target that wants it.
+
+A target, or receiver, is a webhook, mailbox or chat. ``fence`` is the number of the leader's lease:
+a write with an outdated one raises LeaseLost.
 """
 
 from __future__ import annotations
@@ -52,7 +55,8 @@ _WAITING = select(DELIVERIES.c.target_id, func.count()).group_by(DELIVERIES.c.ta
 def add_notifications(connection: Connection, notifications: Sequence[Notification]) -> None:
     """Save notifications in the transaction of their cause.
 
-    Those about a node learn here which projects they affect, before jobs move away.
+    A notification about a node also goes to the projects whose jobs ran there lately. We look those
+    up now, because the jobs may soon move to other nodes.
     """
     if not notifications:
         return
@@ -118,9 +122,10 @@ class SqlOutbox:
     def add_target(self, target: NotificationReceiver) -> None:
         """Save a new target. Raises RefusedError, ForbiddenError."""
         with write_transaction(self._engine) as connection:
+            # The token that asks must still be an operator's, and must stay so until we commit.
             lock_creator(connection, target.created_with, Permission.OPERATE)
-            # With this lock, the project is not removed meanwhile. A later one of that name would
-            # inherit the target.
+            # Lock the project, so that it is not removed meanwhile. Otherwise a later project of
+            # that name would inherit the target. "*" and the default project need no row.
             lock_project = (
                 select(PROJECTS.c.name).where(PROJECTS.c.name == target.project).with_for_update()
             )
@@ -133,6 +138,7 @@ class SqlOutbox:
                     f"project {target.project} does not exist; see `keepstep project list`",
                     "project",
                 )
+            # The target that stands for the server's webhook setting does not count.
             count_targets = select(func.count()).where(TARGETS.c.name != SETTING)
             if connection.execute(count_targets).scalar_one() >= MAX_TARGETS:
                 raise RefusedError(
@@ -159,7 +165,7 @@ class SqlOutbox:
             connection.execute(delete(TARGETS).where(TARGETS.c.name == escape_column(name)))
 
     def save_setting_target(self, target: NotificationReceiver | None, fence: int) -> None:
-        """Add or (None) remove the target that stands for the setting."""
+        """Save the target that stands for the server's setting ``webhook_url``; None removes it."""
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)
             if target is None:
@@ -183,6 +189,7 @@ class SqlOutbox:
             return
         with write_transaction(self._engine) as connection:
             guard_lease(connection, fence)
+            # This lock keeps the targets from being deleted before their deliveries are inserted.
             targets = _read_receivers(
                 connection, _TARGETS.with_for_update(read=True, key_share=True)
             )
@@ -226,8 +233,9 @@ class SqlOutbox:
         result: DeliveryResult,
         fence: int | None,
     ) -> None:
-        """Update the target's health, and remove the notifications unless they must be sent again.
+        """Record one try to send ``digest``, a message made of one or more notifications.
 
+        Update the target's health, and remove the notifications unless they must be sent again.
         ``fence``: None for a test notification.
         """
         with write_transaction(self._engine) as connection:
@@ -240,6 +248,7 @@ class SqlOutbox:
                     update(TARGETS).where(TARGETS.c.id == target.id),
                     encode_row(TARGETS, changed, ("health",)),
                 )
+            # The message has arrived, or we have given up on it.
             if result.is_final or not result.error:
                 _remove_deliveries(connection, target, digest.parts)
 

@@ -1,8 +1,12 @@
 """Reads the jobs that the reconciler handles, but fetches only the rows that have changed.
 
-Each read compares the stamps of all jobs with those that it knows. So neither the writer nor the
-order of commits matters. Stamps are random, so a restored database cannot repeat one for another
-content, as it can with a version.
+Each job that is not final has a stamp: a random number that a database trigger renews at each write
+to the job or its attempts. Each read compares all stamps with the cached ones. So neither the
+writer nor the order of commits matters. Stamps are random, so a restored database cannot repeat one
+for another content, as it can with a version.
+
+An "unstamped" job is final, but the reconciler must still remove the group (the Ray actors) of its
+last attempt.
 """
 
 from __future__ import annotations
@@ -93,8 +97,11 @@ class OpenJobCache:
             changed_ids = set()
             if stamps_text != cache.stamps_text:
                 stamps = _split_commas(stamps_text)
+                # Each entry is "ID STAMP". One that is only in one of the sets belongs to a new,
+                # changed or ended job.
                 changed_ids = {stamp.partition(" ")[0] for stamp in stamps ^ cache.stamps}
-            # A job without a stamp cannot show that it has changed, so it is always read.
+            # A job without a stamp cannot show that it has changed, so always read it. Also read
+            # those that were unstamped last time, so that they leave the cache.
             unstamped = _split_commas(unstamped_text)
             changed_ids |= unstamped | cache.unstamped
             rows = _fetch_rows(connection, sorted(changed_ids))
@@ -124,7 +131,8 @@ def _merge_changes(
     A changed job leaves the cache if it has no row, or if it is final and its group is removed.
     """
     jobs = dict(cache.jobs)
-    closed_ids = set(changed_ids)
+    # Assume that every changed job leaves, and take it off this list when its row keeps it.
+    leaving_ids = set(changed_ids)
     attempts = {
         job_id: attempt for job_id, attempt in cache.attempts.items() if job_id not in changed_ids
     }
@@ -135,10 +143,10 @@ def _merge_changes(
         # Replacing a job keeps the order of the dict. A new one may belong anywhere.
         is_sorted = is_sorted and job.id in jobs and jobs[job.id].created_at == job.created_at
         jobs[job.id] = job
-        closed_ids.remove(job.id)
+        leaving_ids.remove(job.id)
         if attempt is not None:
             attempts[job.id] = attempt
-    for job_id in closed_ids:
+    for job_id in leaving_ids:
         jobs.pop(job_id, None)
     if not is_sorted:
         jobs = {job.id: job for job in sorted(jobs.values(), key=attrgetter("created_at", "id"))}

@@ -84,6 +84,7 @@ class SqlProjects:
         # backups, would choose the same ones.
         start = randbelow(len(uids))
         with write_transaction(self._engine) as connection:
+            # The project needs a row that we can lock, and the default project may have none yet.
             insert_new(connection, PROJECTS, [encode_row(PROJECTS, Project(name))], ("name",))
             current_uid: int | None = connection.execute(
                 select(PROJECTS.c.uid).where(PROJECTS.c.name == name).with_for_update()
@@ -91,7 +92,8 @@ class SqlProjects:
             if current_uid is not None:
                 return current_uid
             for uid in chain(uids[start:], uids[:start]):
-                # This record outlives the project, as its files on the nodes do.
+                # Inserting this key claims the uid, and fails if it is taken. The key outlives the
+                # project, as the project's files on the nodes do.
                 if insert_new(connection, META, [{"key": f"uid:{uid}", "value": name}], ("key",)):
                     connection.execute(
                         update(PROJECTS).where(PROJECTS.c.name == name).values(uid=uid)
@@ -108,7 +110,7 @@ class SqlProjects:
     def job_counts(self) -> dict[str, Counter[JobState]]:
         """Return by project how many of its jobs are in each state.
 
-        For an active set, its members count.
+        A sweep or study that has not ended counts only through its members.
         """
         counts: dict[str, Counter[JobState]] = {}
         query = select(JOBS.c.project, JOBS.c.state, func.count()).where(

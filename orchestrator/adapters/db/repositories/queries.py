@@ -1,4 +1,8 @@
-"""What people can ask about jobs and their history."""
+"""What people can ask about jobs and their history.
+
+A "set" is a sweep or a study, and its members are jobs of their own. A cursor marks the end of a
+page, and ``after`` takes the cursor from the previous page.
+"""
 
 from __future__ import annotations
 
@@ -108,6 +112,11 @@ class JobQueries:
     def _find_by_name(
         self, connection: Connection, name: str, project: str | None
     ) -> Row[Any] | None:
+        """Return the row of the newest job with this name, preferring active ones, or None.
+
+        Without ``project``, look in all visible projects, and raise RefusedError if several have
+        such a job.
+        """
         having_name = select(JOBS.c.project).where(JOBS.c.name == name, *self._visible).distinct()
         projects = [project] if project else sorted(connection.scalars(having_name))
         if len(projects) > 1:
@@ -127,6 +136,7 @@ class JobQueries:
         return best_member or job
 
     def _authorize(self, job: Job) -> Job:
+        """Note the job for the audit log, and require the request's permission in its project."""
         self.principal.audit(target=job.id, project=job.project)
         self.principal.require(job.project)
         return job
@@ -367,6 +377,7 @@ class JobQueries:
         if after is not None:
             (last_id,) = cursors.decode_cursor(kind, after, (int,))
             query = query.where(table.c.id < last_id if newest_first else table.c.id > last_id)
+        # One more row shows whether another page follows.
         rows = self._rows(
             query.order_by(table.c.id.desc() if newest_first else table.c.id).limit(limit + 1)
         )

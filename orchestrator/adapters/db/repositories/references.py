@@ -1,5 +1,9 @@
 """The table of references. Whatever removes or damages data asks it first.
 
+A reference records that a job needs some data. Its ``source`` is another job's id, an upload or a
+bundle of code. A job's "dependents" are the jobs with a reference to it that still holds. A "set"
+is a sweep or a study.
+
 - A row stays as long as its job. Whether it still holds follows from the job's state, so nothing
   has to release it.
 - A submit and a removal lock the same source before they look. So one of them sees the other, also
@@ -92,7 +96,7 @@ class SqlReferences:
         return [job for columns in rows if (job := _parse_definition(dict(columns)))]
 
     def record(self, references: Mapping[str, Collection[DataReference]]) -> None:
-        """Save the references of unrecorded jobs, by job id.
+        """Save the references of jobs that an older version has stored without them, by job id.
 
         Skips jobs that another server has recorded or deleted meanwhile.
         """
@@ -100,6 +104,7 @@ class SqlReferences:
             select(JOBS.c.id).filter_by(references_recorded=False).where(JOBS.c.id.in_(references))
         )
         with write_transaction(self._engine) as connection:
+            # Lock sets before their members, as a set's decision does, to avoid a deadlock.
             job_ids = connection.scalars(unrecorded.order_by(*_SETS_FIRST).with_for_update()).all()
             for job_id in job_ids:
                 insert_references(connection, job_id, references[job_id])
@@ -167,16 +172,18 @@ def lock_jobs(connection: Connection, job_ids: Collection[str]) -> set[str]:
     query = select(JOBS.c.id, JOBS.c.member_of, JOBS.c.deleting_at).where(
         JOBS.c.id.in_([*job_ids, *set_ids])
     )
+    # Lock sets before their members, as a set's decision does, to avoid a deadlock.
     jobs = connection.execute(query.order_by(*_SETS_FIRST).with_for_update()).all()
     deleting = {job.id for job in jobs if job.deleting_at is not None}
+    # A member also counts as being deleted if its set is.
     return {job.id for job in jobs if deleting.isdisjoint((job.id, job.member_of))}
 
 
 def lock_sources(connection: Connection, references: Collection[DataReference], job: Job) -> None:
-    """Keep what a new job needs, and the job that it retries, until the transaction ends.
+    """Lock the data that a new job needs until the transaction ends, and check that it stays.
 
-    Raises SourceDeletedError if a job is deleted. Raises InvalidSpecError if an upload is deleted,
-    or if a checkpoint may be pruned.
+    Raises SourceDeletedError if a job that it needs or retries is deleted. Raises InvalidSpecError
+    if an upload is deleted, or if a needed checkpoint may be pruned.
     """
     sources = sorted({reference.source for reference in references})
     job_ids = {source for source in sources if JOB_ID.fullmatch(source)}
@@ -193,6 +200,8 @@ def lock_sources(connection: Connection, references: Collection[DataReference], 
     awaited = {after.job for after in job.spec.after}
     for reference in references:
         _require_pin(connection, reference)
+        # A pin cannot protect a whole folder of checkpoints. Its job must have ended, unless the
+        # new job waits for that end.
         if reference.checkpoint == ALL_CHECKPOINTS and reference.source not in awaited:
             _require_ended(connection, reference)
 
@@ -207,6 +216,7 @@ def _lock_upload(connection: Connection, upload_id: str) -> None:
 
 
 def _require_upload(connection: Connection, upload_id: str) -> None:
+    """Lock an upload, and raise InvalidSpecError if its deletion has begun."""
     _lock_upload(connection, upload_id)
     if connection.scalar(select(DELETED_UPLOADS).filter_by(id=upload_id)):
         raise InvalidSpecError(
@@ -251,9 +261,10 @@ def _require_pin(connection: Connection, reference: DataReference) -> None:
 
 
 def find_job_dependents(connection: Connection, job_id: str) -> list[DependentJob]:
-    """Return the jobs that need data of a job or of its members.
+    """Return the jobs that need data of a job or, if there are none, of its members.
 
-    A reference to a sweep also means its best member.
+    A reference to a sweep also means its best member. So the dependents of a sweep that this job
+    has won count too.
     """
     members = select(JOBS.c.id).filter_by(member_of=job_id).correlate(None)
     sources = [job_id, *_list_sweeps_won(connection, job_id)]
@@ -281,6 +292,7 @@ def _names_checkpoint(job_id: str, url: str) -> ColumnElement[bool]:
 
 
 def _find_dependents(connection: Connection, condition: ColumnElement[bool]) -> list[DependentJob]:
+    """Return the jobs that have a reference that meets ``condition`` and still holds."""
     query = (
         select(JOBS.c.id, JOBS.c.project, REFERENCES.c.kind)
         .join(REFERENCES)

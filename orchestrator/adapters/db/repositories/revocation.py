@@ -1,7 +1,10 @@
-"""Ends tokens and targets together with the token that created them.
+"""Ends tokens and notification targets together with the token that created them.
 
-All functions run in the caller's transaction. Creating locks the creator's token and user. Ending
-changes these rows before it looks for what they created, so it misses nothing.
+The column ``created_with`` holds the id of that token, the creator.
+
+All functions run in the caller's transaction. Whoever creates a token or target first locks the
+rows of the creator and its user. A revocation changes those rows before it looks for what they
+created. So it waits for a creation that is under way, and misses nothing.
 """
 
 from __future__ import annotations
@@ -16,18 +19,17 @@ from orchestrator.errors import ForbiddenError
 
 
 def lock_creator(connection: Connection, token_id: str | None, permission: Permission) -> None:
-    """Lock the creator's token and user until the transaction ends.
+    """Lock the token that makes a request, and its user, until the transaction ends.
 
-    Raises ForbiddenError if the token has lost ``permission`` since its request began.
-
-    None: the server's own token.
+    Raises ForbiddenError if the token was revoked or has lost ``permission`` since its request
+    began. A ``token_id`` of None means the server's own token, which needs no check.
     """
     if token_id is None:
         return
     role = connection.scalar(
         select(USERS.c.role).join(TOKENS).where(TOKENS.c.id == token_id).with_for_update()
     )
-    if role is None or permission not in TABLE[UserRole(role)]:
+    if role is None or permission not in TABLE[UserRole(role)]:  # permissions by role
         raise ForbiddenError(
             "your token was revoked or your role changed during this request; ask an admin"
         )
@@ -44,6 +46,7 @@ def revoke_tokens(connection: Connection, chosen: ColumnElement[bool]) -> list[s
         connection.execute(delete(TOKENS).where(TOKENS.c.id.in_(_inline(ids))))
         ended += [f"token {token.name!r} of user {token.user}" for token in tokens]
         ended += _remove_receivers(connection, ids)
+        # The next round deletes the tokens that these ones have created.
         chosen = TOKENS.c.created_with.in_(_inline(ids))
     return ended
 
@@ -62,6 +65,7 @@ def revoke_beyond_role(connection: Connection, user: UserRecord) -> list[str]:
             TOKENS.c.created_with.in_(_inline(own_token_ids)) & (TOKENS.c.user != user.name),
         )
         _expire_with_creators(connection, own_token_ids)
+    # Only an operator or an admin may create targets.
     if Permission.OPERATE not in TABLE[user.role]:
         ended += _remove_receivers(connection, own_token_ids)
     return ended

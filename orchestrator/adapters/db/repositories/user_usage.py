@@ -57,6 +57,7 @@ def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) ->
     """Raise RefusedError ``too_many_jobs`` or ``storage_limit`` if the user may add no such job."""
     # Lock the user, so that concurrent submits see each other.
     connection.execute(select(USERS.c.name).filter_by(name=job.user).with_for_update())
+    # A sweep or study counts with all members that it may queue at a time.
     added = job.set_state.parallel if job.set_state else 1
     problem = limits.explain_full_queue(job.user, _count_waiting_jobs(connection, job.user), added)
     if problem:
@@ -69,8 +70,8 @@ def enforce_user_limits(connection: Connection, job: Job, limits: UserLimits) ->
 def _count_waiting_jobs(connection: Connection, user: str) -> int:
     """Return how many jobs count against a user's limit for the queue.
 
-    An active set counts with all members that it may queue at a time, so starting a member needs no
-    check.
+    A single job counts while it is pending or suspended. An active sweep or study counts with all
+    members that it may queue at a time, so starting a member needs no check.
     """
     single = select(func.count()).where(
         JOBS.c.user == user,

@@ -45,9 +45,10 @@ def resolve_host(host: str) -> str:
 
 
 def choose_network(state_dir: Path, host: str) -> ClusterNetwork:
-    """Return the token and port that joined machines know, or new ones.
+    """Return the token and port that joined machines know, or new ones at the first start.
 
-    Raises SettingsError if the port is taken.
+    ``host``: the address or name at which they reach this machine. Raises SettingsError if it is
+    not this machine's, or if the port is taken.
     """
     wildcard = "::" if ":" in resolve_host(host) else "0.0.0.0"  # Ray listens at all addresses
     saved = load_network(state_dir)

@@ -1,6 +1,9 @@
 """Finds the processes of an embedded cluster on this machine by a mark in their environment.
 
-One of them holds the sockets that guard the server's port while no server runs.
+The mark is the variable CLUSTER_MARK with the cluster's id.
+
+One of these processes, the guard holder, keeps the "guards" open: sockets that are bound to the
+server's port, so that no job can take that port while no server runs.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ def find_head(cluster: ClusterRecord) -> dict[str, psutil.Process]:
     head_processes = {}
     for process in list_own_processes(cluster):
         command = read_command_line(process)
+        # The name of its socket tells the head's raylet from those of the nodes.
         for name, argument_suffix in HEAD_PROCESSES.items():
             if (
                 command
@@ -55,12 +59,13 @@ def find_raylets(cluster: ClusterRecord) -> dict[int, psutil.Process]:
 def hold_guards(cluster: ClusterRecord, guards: Sequence[int]) -> None:
     """Keep the sockets that guard the server's port open for as long as the cluster runs.
 
-    A sleeping process inherits the descriptors ``guards``, and replaces that of the previous
-    server. Raises Unavailable.
+    A new sleeping process inherits the descriptors ``guards``. Only then do we kill the holder that
+    the previous server has left, so the port is never unguarded. Raises Unavailable.
     """
     previous = list_guard_holders(cluster)
     try:
         subprocess.check_call(
+            # The shell exits at once, and leaves ``sleep`` behind as a daemon.
             ["sh", "-c", "sleep infinity </dev/null >/dev/null 2>&1 &"],
             pass_fds=guards,
             cwd="/",
@@ -109,9 +114,10 @@ def list_cluster_processes(cluster_id: str) -> set[psutil.Process]:
 
 
 def list_own_processes(cluster: ClusterRecord) -> Iterator[psutil.Process]:
-    """Yield the cluster's processes of this user.
+    """Yield the cluster's processes that belong to this Unix user.
 
-    Other users can read its id from folder names, so they could fake Ray's processes.
+    Other users can read the cluster's id from folder names, so they could put its mark on a fake
+    Ray process.
     """
     for process in list_cluster_processes(cluster.id):
         with suppress(psutil.NoSuchProcess):

@@ -61,8 +61,9 @@ def own_version() -> str:
 def default_size(last: ClusterRecord, is_joinable: bool) -> ClusterRecord:
     """Return the default size of a new cluster, as a record without an id or address.
 
-    That is the size of the ``last`` one. But a cluster that opens to other machines for the first
-    time gets one node with all GPUs.
+    That is the size of the ``last`` one, with two exceptions. A cluster that opens to other
+    machines (``is_joinable``) for the first time gets one node with all GPUs. A cluster that no
+    machine can join needs at least one node of its own.
     """
     size = ClusterRecord(
         id="",
@@ -119,6 +120,7 @@ def load_last_cluster(state_dir: Path) -> ClusterRecord:
 
     If there was none, return one of the default size.
     """
+    # A lost cluster still has its record. It has an address only if it did start.
     lost = load_cluster(state_dir)
     if lost is not None and lost.address:
         return lost

@@ -1,5 +1,8 @@
 """Runs the program ``local_nodes`` for an embedded cluster, in the environment that all its
 processes inherit.
+
+That program, the starter, starts Ray's processes and exits. It prints JSON: the head's ``address``,
+or a ``refusal`` if the machine has too few GPUs.
 """
 
 from __future__ import annotations
@@ -78,7 +81,9 @@ def begin_nodes(
         "cpus": cluster.cpus_per_node or max(2, usable_cpus()),
         "gpus": cluster.gpus_per_node,
         "labels": cluster.labels,
+        # The nodes divide 80 % of the memory, but each may offer all cores.
         "memory": int(usable_memory() * 0.8 / max(1, cluster.nodes)),
+        # The head has an object store too.
         "object_store": max(_OBJECT_STORE_MIN_BYTES, _OBJECT_STORE_BYTES // (cluster.nodes + 1)),
     }
     with open(state_dir / "cluster.log", "a", opener=private_opener) as log:
@@ -113,6 +118,8 @@ def _build_environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str
         # Limit of one check for a registered raylet; the starter repeats it.
         "RAY_raylet_start_wait_time_s": "5",
     }
+    # The first step has dropped all KEEPSTEP_ and RAY_ variables. Put back those that the nodes
+    # need.
     for name in (
         cache.LIMIT,
         container_engines.ENGINE,
@@ -120,11 +127,13 @@ def _build_environment(state_dir: Path, cluster: ClusterRecord) -> dict[str, str
         TRUSTED_NETWORKS,
     ):
         added[name] = os.environ.get(name, "")
+    # Other machines can join a cluster that has a host.
     if cluster.host:
         added[JOINABLE_MARK] = "1"
     timeout = os.environ.get(HEALTH_TIMEOUT)
     if timeout:
         added[HEALTH_TIMEOUT] = timeout
+    # For measurements: the nodes then share no warm launchers, just like real machines.
     if os.environ.get(SEPARATE_MARK) == "1":
         added[SEPARATE_MARK] = "1"
     return inherited | cluster.ray_variables | folder_variables(cluster) | added

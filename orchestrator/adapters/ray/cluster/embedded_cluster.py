@@ -11,6 +11,10 @@ It outlives the server, which finds it again through the state folder.
 - If a lost cluster leaves snapshots, the next one takes over its id, and with it its folders.
 - It listens on loopback, unless it has a ``host``. Other machines then join it, and their ranks can
   outlive it.
+
+Snapshots are the jobs' newest training states, in shared memory. To "park" them is to copy them
+into the state folder, so that they survive a reboot. "Guards" are sockets that keep jobs from
+taking the server's port while no server runs.
 """
 
 from __future__ import annotations
@@ -107,9 +111,11 @@ def start_cluster(
     }
     wanted = default_size(load_last_cluster(state_dir), is_joinable=host is not None)
     wanted = replace(wanted, **{name: value for name, value in given.items() if value is not None})
+    # End what a lost cluster has left, but keep its snapshots for the new one.
     stop_cluster(state_dir, keep_snapshots=True)
     state_dir.mkdir(parents=True, exist_ok=True, mode=0o700)
     if host is not None:
+        # Joined machines have stored the token and the port, so reuse those of earlier starts.
         network = choose_network(state_dir, host)
         save_network(state_dir, network)
         wanted = replace(wanted, token=network.token, host=resolve_host(host), port=network.port)
@@ -137,8 +143,10 @@ def _try_start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> Clust
     """
     # Not in the state folder: the paths of Ray's Unix sockets are limited to 107 bytes.
     temp_dir = tempfile.mkdtemp(prefix="keepstep-", dir="/tmp")
+    # A record is left only if the previous cluster has left snapshots. Folders are named after the
+    # id, so with the same id we inherit them.
     lost = load_cluster(state_dir)
-    cluster_id = lost.id if lost else secrets.token_hex(8)  # with its id, we get its snapshots
+    cluster_id = lost.id if lost else secrets.token_hex(8)
     cluster = replace(
         wanted,
         id=cluster_id,
@@ -146,16 +154,19 @@ def _try_start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> Clust
         temp_dir=temp_dir,
         version=own_version(),
     )
+    # Save the id before the first process starts, so that the remains of a crash can be found.
     save_cluster(state_dir, cluster)
     try:
         # Create the folders now, before other users can learn their names.
         for folder in (cluster_shm_folder(cluster.id), cluster_tmp_folder(cluster.id)):
             make_private(folder)
+        # Ray's TLS certificate derives from the token, and names the addresses that Ray uses.
         pem = ray_tls.issue_pem(
             cluster.token,
             {*ray_tls.list_local_hosts(), cluster.host} if cluster.host else ray_tls.LOOPBACK_HOSTS,
         )
         cluster = replace(cluster, certificate=str(ray_tls.write_pem(state_dir / CERTIFICATE, pem)))
+        # Copy parked snapshots back to shared memory before a job can look for them.
         with unpark_snapshots(open_parking(state_dir, cluster.id), _log.warning):
             node_numbers = range(1, cluster.nodes + 1)
             address = launch_cluster(state_dir, cluster, node_numbers, deadline - time.monotonic())
@@ -163,7 +174,7 @@ def _try_start(state_dir: Path, wanted: ClusterRecord, deadline: float) -> Clust
     except BaseException:
         stop_cluster(state_dir, keep_snapshots=True)
         raise
-    save_cluster(state_dir, cluster)
+    save_cluster(state_dir, cluster)  # the address marks it as started
     return cluster
 
 
@@ -224,10 +235,12 @@ class EmbeddedCluster:
         except (ClusterStartError, OSError) as error:
             raise Unavailable(f"ray: {error}") from error
         self._require_wanted_settings(cluster)
+        # Sizes that the user left open are known now. Keep them, and the processes to watch.
         self._nodes = cluster.nodes
         self._gpus_per_node = cluster.gpus_per_node
         self._head = find_head(cluster)
         self._raylets = find_raylets(cluster)
+        # ``here`` names the cluster's folders, but only if all its nodes are on this machine.
         self.here = {} if cluster.host else folder_variables(cluster)
         if self._port_guards:
             hold_guards(cluster, self._port_guards)
@@ -267,11 +280,13 @@ class EmbeddedCluster:
         cluster = load_cluster(self._state_dir)
         if cluster is None:
             return
+        # The program that starts nodes can outlive the server that ran it.
         if any(
             KNOWN_STARTERS.intersection(read_command_line(process))
             for process in list_own_processes(cluster)
         ):
             return  # a previous server already restarts them
+        # The first check used the raylets that we knew. A finished restart has started new ones.
         self._raylets = find_raylets(cluster)
         lost = self._list_lost_nodes()
         if lost:
@@ -299,8 +314,8 @@ def stop_cluster(state_dir: Path, keep_snapshots: bool = False) -> bool:
 
     Returns False if there was no cluster.
 
-    ``keep_snapshots``: if it had jobs, their files and the cluster's record stay for the next
-    cluster.
+    ``keep_snapshots``: if jobs have left files in shared memory, remove only Ray's folder. The
+    other folders and the cluster's record then stay, so that the next cluster takes them over.
     """
     cluster = load_cluster(state_dir)
     if cluster is None:
@@ -309,7 +324,7 @@ def stop_cluster(state_dir: Path, keep_snapshots: bool = False) -> bool:
     _end_processes(cluster, keep_snapshots=hands_over)
     if hands_over:
         remove_own(Path(cluster.temp_dir))
-        if cluster.address:
+        if cluster.address:  # it did start, so its size is worth remembering
             save_cluster(state_dir, cluster, LAST_CLUSTER)
         return True
     _remove_folders(cluster)
@@ -329,9 +344,13 @@ def _end_processes(cluster: ClusterRecord, keep_snapshots: bool) -> None:
     while living := list_cluster_processes(cluster.id) - guard_holders:
         kill_all(living)
     tmp_folder = cluster_tmp_folder(cluster.id)
-    for record in tmp_folder.glob("job-*"):  # see ``record_group``
+    # Each group (one attempt of a job) has a folder here. Jobs under other Unix users get one from
+    # ``record_group``. Trust only folders that no other user can have planted.
+    for record in tmp_folder.glob("job-*"):
         if is_own_folder(tmp_folder) and is_own_folder(record):
             clean_up_group(record.name, keep_snapshots)  # also its cgroup
+    # Each project's Unix user has its own variant of the folder, and a cgroup for its warm
+    # launchers (interpreters that have imported a framework).
     uids = list_user_folders(tmp_folder).values()
     for uid, cgroup in memory_limits.warm_cgroups().items():
         if uid in uids:
@@ -342,7 +361,10 @@ def _end_processes(cluster: ClusterRecord, keep_snapshots: bool) -> None:
 
 
 def _remove_folders(cluster: ClusterRecord) -> None:
-    """Remove a cluster's folders outside the state folder, and the homes of its jobs."""
+    """Remove a cluster's folders outside the state folder, and the homes of its jobs.
+
+    A home is the local working directory of a job whose storage is an object store.
+    """
     for group_folder in (
         *cluster_tmp_folder(cluster.id).glob("job-*"),
         *cluster_shm_folder(cluster.id).glob("job-*"),
@@ -350,6 +372,7 @@ def _remove_folders(cluster: ClusterRecord) -> None:
         remove_home(group_folder.name)
     for folder in cluster_folders(cluster):
         remove_own(folder)
+        # The Unix user of each project has its own variant, ``<folder>.<uid>``.
         for users_folder, uid in list_user_folders(folder).items():
             remove_as_user(uid, [users_folder])
 
@@ -363,6 +386,7 @@ def stop_and_park(
     """
     stop_cluster(state_dir, keep_snapshots=True)
     cluster = load_cluster(state_dir)
+    # The record stays only if jobs have left snapshots.
     if cluster is None:
         return
     parking = open_parking(state_dir, cluster.id)
@@ -373,6 +397,7 @@ def stop_and_park(
             continue
         say(f"copying snapshots of {job} to the state folder, because storage may lack them")
         try:
+            # The callback could abort the copy, but here it has no time limit.
             parking.park(folder, lambda: None)
         except OSError as error:
             are_all_parked = False
@@ -380,6 +405,7 @@ def stop_and_park(
                 f"warning: the snapshots of {job} stay in shared memory: {error}. "
                 "If this machine reboots now, the job may repeat steps"
             )
+    # The copies in shared memory are no longer needed, so this second stop removes them.
     if are_all_parked:
         stop_cluster(state_dir)
 
@@ -392,8 +418,8 @@ def open_parking(state_dir: Path, cluster_id: str) -> SnapshotParking:
 def _can_hand_over_snapshots(cluster: ClusterRecord) -> bool:
     """Return whether the next cluster can take over this one's folders, and has reason to.
 
-    Jobs must have left shared memory there, and no other user may have taken the name of a folder
-    that was cleaned.
+    Jobs must have left files in shared memory. Neither folder may belong to another user, who can
+    create one of that name once a cleaner of /tmp has removed ours.
     """
     shm = cluster_shm_folder(cluster.id)
     tmp = cluster_tmp_folder(cluster.id)

@@ -18,8 +18,9 @@ HIP = AMD.visible
 def usable_gpus(variable: str, env: Mapping[str, str], found: int) -> list[str] | None:
     """Return the GPUs that the cluster may use, as the environment ``variable`` names them.
 
-    ``found``: how many the driver reports. Return None if the machine shows no sign of GPUs, so
-    that nodes can only pretend to have some.
+    ``variable``: CUDA_VISIBLE_DEVICES or HIP_VISIBLE_DEVICES. A list in ``env`` wins. Without one,
+    all GPUs are usable, and ``found`` is how many the driver reports. Return None if the machine
+    shows no sign of GPUs, so that nodes can only pretend to have some.
     """
     # AMD's runtime reads NVIDIA's variable too.
     names = (HIP, CUDA) if variable == HIP else (variable,)
@@ -62,7 +63,10 @@ def explain_gpu_shortage(usable: list[str] | None, nodes: int, gpus_per_node: in
 
 
 def gpus_of_node(usable: list[str] | None, number: int, gpus_per_node: int) -> str:
-    """Return the list of visible GPUs for a node. ``number`` counts from 1."""
+    """Return the list of visible GPUs for a node. ``number`` counts from 1.
+
+    If ``usable`` is None, the machine has no GPUs, and the node gets made-up numbers.
+    """
     first = (number - 1) * gpus_per_node
     end = number * gpus_per_node
     return ",".join(map(str, range(first, end)) if usable is None else usable[first:end])

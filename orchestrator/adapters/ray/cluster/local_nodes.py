@@ -41,17 +41,19 @@ def main() -> None:
     that there are. Sizes are bytes per node. The answer has an ``address`` or a ``refusal``.
     """
     request = json.loads(sys.argv[1])
+    # Ray prints to stdout. Send that to the log, and keep the real stdout for our answer.
     answer_fd = os.dup(1)
-    os.dup2(2, 1)  # Ray prints to stdout
+    os.dup2(2, 1)
     gpu_variable, usable = (CUDA, None) if request["gpus"] == 0 else _detect_gpus()
     gpus_per_node = (
         equal_share(usable, request["node_count"]) if request["gpus"] is None else request["gpus"]
     )
-    if not request["address"]:
+    if not request["address"]:  # a new cluster, not a restart of lost nodes
         refusal = explain_gpu_shortage(usable, len(request["nodes"]), gpus_per_node)
         if refusal is not None:
             os.write(answer_fd, json.dumps({"refusal": refusal}).encode())
             return
+    # Each raylet sees only its own share of the GPUs.
     variables_by_node = {
         _name_node(request, number): {gpu_variable: gpus_of_node(usable, number, gpus_per_node)}
         for number in request["nodes"]
@@ -81,7 +83,7 @@ def main() -> None:
     def join(number: int) -> None:
         raylet_socket = sockets / f"raylet-{number}"
         store_socket = sockets / f"store-{number}"
-        # A node that ended may have left them.
+        # A node that has ended may have left its sockets.
         raylet_socket.unlink(missing_ok=True)
         store_socket.unlink(missing_ok=True)
         start(

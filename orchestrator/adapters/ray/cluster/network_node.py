@@ -2,6 +2,10 @@
 
 Its processes end with this one. So whatever supervises this process, such as systemd or Slurm,
 controls the whole node.
+
+To "drain" the node is to announce its shutdown and wait until its jobs have saved or moved. To
+"park" snapshots, the jobs' newest states in shared memory, is to copy them to disk, so that they
+survive a reboot.
 """
 
 from __future__ import annotations
@@ -87,13 +91,14 @@ def run_ray_node(
     head: str | None = None,
     port: int = 0,
 ) -> None:
-    """Run a node until ``stop`` is set, then drain it.
+    """Run a node until ``stop`` is set or one of Ray's processes ends.
 
-    ``say`` prints a line. Calls ``ready`` with the cluster's address when it runs.
+    After ``stop``, drain the node and park the snapshots that are not saved elsewhere. If a process
+    has ended, raise Unavailable, and first park the snapshots if the head is gone too. Also raises
+    Unavailable if the cluster cannot be reached.
 
     ``head``: host:port of the cluster to join; None: this node is the head of a new one, at
-    ``port``. Raises Unavailable if the cluster cannot be reached, or if one of the node's processes
-    ends.
+    ``port``. ``ready`` gets the cluster's address once the node runs. ``say`` prints a line.
     """
     drain_s = read_drain_seconds()
     if head is not None:
@@ -109,6 +114,7 @@ def run_ray_node(
         tls.prepare_process(
             head, machine.address, temp_dir.with_name("worker.pem" if head else "head.pem")
         )
+        # Bring back what the last stop has parked, before a job can look for it.
         with unpark_snapshots(parking, say) if runs_jobs else nullcontext():
             node = _start_node(machine, str(temp_dir), head, port)
         try:
@@ -118,7 +124,7 @@ def run_ray_node(
                 dead_processes = node.dead_processes()
                 if dead_processes:
                     break
-                folder.tend()
+                folder.tend()  # undo the work of cleaners of /tmp, and trim Ray's logs
             drain = NodeDrain(node, drain_s, say)
             if not dead_processes:
                 # Ray's processes block SIGINT, so the first Ctrl-C has spared them. Another one
@@ -136,7 +142,8 @@ def run_ray_node(
                 say,
             )
         return
-    # A reboot may come while this node waits for its head, and then no drain runs.
+    # A process has ended. Without its head, this node cannot rejoin, and a reboot during that wait
+    # would come without a drain. So park now, and give up if the head returns.
     if head is not None and _is_unreachable(head):
         park_snapshots(parking, set(), lambda: stop.is_set() or _is_unreachable(head), say)
     kind, process = dead_processes[0]
@@ -170,6 +177,7 @@ def _start_node(machine: MachineOptions, temp_dir: str, head: str | None, port: 
     """
     from ray._private import services
 
+    # Patch Ray, so that the raylet starts without the helper processes that we don't need.
     node_processes.prepare_raylets()
     address = machine.address or services.get_node_ip_address(head)
     memory_bytes = (
@@ -199,11 +207,11 @@ def _start_node(machine: MachineOptions, temp_dir: str, head: str | None, port: 
 
 @contextmanager
 def _prepare_ray_folder(chosen: Path | None) -> Iterator[Path]:
-    """Yield the folder for Ray's files.
+    """Yield the folder for Ray's files: a temporary one, or one inside ``chosen``.
 
-    Ray makes it writable for all users, but they cannot enter its parent. Of earlier starts in a
-    ``chosen`` folder, only the logs of the last one stay. Raises Unavailable if the folder cannot
-    be used.
+    Ray makes its folder writable for all users, so we put it into a parent that they cannot enter.
+    Of earlier starts in ``chosen``, only the logs of the last one stay. Raises Unavailable if the
+    folder cannot be used.
     """
     if chosen is None:
         with tempfile.TemporaryDirectory(
@@ -219,7 +227,8 @@ def _prepare_ray_folder(chosen: Path | None) -> Iterator[Path]:
     for old in sorted((chosen / "private" / "ray").glob(SESSIONS))[:-1]:
         shutil.rmtree(old, ignore_errors=True)
     for socket in (chosen / "private" / "ray").glob(f"{SESSIONS}/sockets/*"):
-        # A link of an earlier SessionFolder; Ray would choose its name, and fail to bind it.
+        # ``SessionFolder`` replaces a removed socket with a link, which dangles after its process
+        # has ended. Ray would take that name for free, and fail to bind it.
         if not socket.exists():
             socket.unlink(missing_ok=True)
     yield chosen / "private" / "ray"

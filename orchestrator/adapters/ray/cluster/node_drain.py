@@ -4,6 +4,11 @@ needs the node.
 The coordinators do the rest: see ``workers.policy.recovery.node_shutdowns``. A job needs a node
 while it has a reservation or a copy holder there, and has not confirmed its end. All jobs need the
 head.
+
+A "group" is the Ray actors of one attempt of a job, and its key is ``<job>.<attempt>``. It has a
+reservation, a Ray placement group, on each of its nodes. A copy holder is an agent without a
+reservation that keeps a copy of the snapshots of a job on another node. To "park" snapshots is to
+copy them from shared memory to disk, so that they survive a reboot.
 """
 
 from __future__ import annotations
@@ -79,6 +84,7 @@ def park_snapshots(
     """
     checked_at = time.monotonic()
 
+    # ``park`` calls this while it copies. ``may_go_on`` can take seconds, so ask it seldom.
     def check_time() -> None:
         nonlocal checked_at
         if time.monotonic() - checked_at < ASK_S:
@@ -89,6 +95,7 @@ def park_snapshots(
 
     ranks_deadline = checked_at + RANKS_END_S
     for folder in parking.find_unsaved(saved_groups):
+        # The group's ranks end shortly after their raylet, and may write until then.
         while (
             pids := list_group_processes(folder.path.name)
         ) and time.monotonic() < ranks_deadline:
@@ -113,12 +120,13 @@ def park_snapshots(
 def _is_on_living_node(pid: int) -> bool:
     """Return whether a job's process belongs to a Ray node that still runs.
 
-    The mark in its environment only leads to its agent. It may be a leftover or forged, so we look
-    for a living raylet of our user.
+    AGENT_MARK in its environment holds the pid of its agent. That mark may be outdated or forged,
+    so we also require that the agent has a living raylet of our own Unix user.
     """
     with suppress(psutil.Error, ValueError, OverflowError):
         agent = psutil.Process(int(read_variable(pid, AGENT_MARK) or ""))
-        # The raylet is not an ancestor once the worker template has died.
+        # Prefer the pid in Ray's variable. Agents are forks of a template process, so the raylet is
+        # no longer their ancestor once that template has died.
         raylet_pid = read_variable(agent.pid, RAYLET_PID)
         candidates = [psutil.Process(int(raylet_pid))] if raylet_pid else agent.parents()
         return any(
@@ -132,9 +140,10 @@ def _is_on_living_node(pid: int) -> bool:
 
 @contextmanager
 def unpark_snapshots(parking: SnapshotParking, say: Callable[[str], None]) -> Iterator[None]:
-    """Bring parked snapshots back for a start.
+    """Copy parked snapshots back to shared memory, for a block that starts the node.
 
-    If that fails, they also stay on disk, because nothing would park them again.
+    The copies on disk are removed only if the block succeeds. After a failed start, nothing would
+    park the snapshots again.
     """
     returned = []
     for folder in parking.list_parked():
@@ -168,7 +177,11 @@ class NodeDrain:
         self._is_over = threading.Event()
 
     def run(self) -> None:
-        """Return when the node may stop, or when waiting longer cannot help."""
+        """Return when the node may stop, or when waiting longer cannot help.
+
+        A thread talks to the head, and sets ``_is_over`` once no job needs the node. This one only
+        looks for reasons to give up, and warns if jobs may then lose steps.
+        """
         watch = start_thread(self._watch)  # calls to a head that is gone may never return
         problem = None
         try:
@@ -202,6 +215,7 @@ class NodeDrain:
             )
         if self._node.dead_processes():
             return "Ray has ended here. Send SIGTERM only to the main process"
+        # After a short silence, give up only if the head's port refuses connections.
         silent_s = now - self._heard_at
         if silent_s > SILENT_S or (
             silent_s > TIMEOUT_S and ExistingCluster(self._node.gcs_address).gone()
@@ -221,6 +235,9 @@ class NodeDrain:
                 notices.announce(self._node.node_id, self.deadline - time.monotonic())
                 time.sleep(POLL_S)  # the server may just have placed a job here
                 groups = reservations.list_groups()
+                # A group that has ended says in Ray's key-value store whether its state is safe.
+                # Ask about the last awaited ones too, because their reservations may be gone by
+                # now.
                 is_saved_by_ended_group = notices.read_ends(groups | (self._awaited or set()))
             except RayError:
                 time.sleep(POLL_S)
@@ -233,7 +250,9 @@ class NodeDrain:
             if self._awaited:
                 last_needed_at = self._heard_at
                 continue
-            # All have confirmed their end. Allow a moment to remove them and spread the news.
+            # All groups have confirmed their end. Stay for up to CLEANUP_S if the server must still
+            # remove some from this node, or if this is the head, through which other nodes learn of
+            # their end.
             needs_cleanup = groups or (self._node.head and reservations.has_seen_any)
             if not needs_cleanup or self._heard_at - last_needed_at > CLEANUP_S:
                 self._is_over.set()
@@ -271,6 +290,8 @@ class _ReservationCache:
         """Return the groups with a reservation or a copy holder here, or all for the head."""
         from ray import PlacementGroupID
 
+        # The full table is expensive. A draining worker gets no new jobs, so once it has found its
+        # reservations, it only asks whether they still exist.
         if self._node.head or not self.has_seen_any:
             rows = self._state.placement_group_table()
         else:  # ask only about those that were here before
@@ -282,6 +303,7 @@ class _ReservationCache:
         for hex_id, row in rows.items():
             if not row or row["state"] == "REMOVED":
                 continue
+            # The name is ``<job>.<attempt>.node.<index>.<node id>``.
             name = _RESERVATION.fullmatch(row["name"])
             if name and (self._node.head or name["node_id"] == self._node.node_id):
                 group_by_reservation[hex_id] = name["group"]
@@ -292,10 +314,12 @@ class _ReservationCache:
         return groups if self._node.head else groups | self._list_groups_with_copy()
 
     def _list_groups_with_copy(self) -> set[str]:
-        """Return the groups that have an agent here but no reservation, so a copy holder.
+        """Return the groups that have a living copy holder here: an agent without a reservation.
 
-        Their coordinators end that agent at once, unless it has their last good state.
+        After the announcement, a coordinator ends its copy holder at once, unless that has the
+        job's last good state.
         """
+        # List all actors of the cluster only once. Later calls ask only about those found here.
         if self._copy_holders is None:
             rows = self._state.actor_table(None, actor_state_name="ALIVE").values()
             agent_names = {

@@ -49,6 +49,8 @@ def start_ray_node(outlives_us: bool, **parameters: Any) -> Node:
             """
 
         def check_version_info(self) -> None:
+            # Only the embedded cluster's nodes outlive us. A machine that joins must also have the
+            # versions that the head has published.
             if not outlives_us:
                 _compare_versions(self)
             super().check_version_info()
@@ -98,7 +100,8 @@ def _wait_for_raylet(node: Node) -> None:
 
     (raylet,) = node.all_processes["raylet"]
     while raylet.process.poll() is None:
-        with suppress(RuntimeError):  # not yet
+        # ``get_node`` waits a few seconds for the registration, then raises.
+        with suppress(RuntimeError):
             services.get_node(node.gcs_address, node.node_id)
             return
     raise RuntimeError(
@@ -107,9 +110,10 @@ def _wait_for_raylet(node: Node) -> None:
 
 
 def prepare_raylets(variables: Mapping[str, Mapping[str, str]] | None = None) -> None:
-    """Make this process start raylets without the helpers that ``HELPERS`` replaces.
+    """Make this process start raylets without their two Python helpers, which we don't need.
 
-    Call this once, before ``start_ray_node``.
+    This wraps the function with which Ray starts processes, and replaces the raylet's options that
+    ``HELPERS`` lists. Call it once, before ``start_ray_node``.
 
     ``variables``: by node name, additions to the environment of its raylet and workers.
     """

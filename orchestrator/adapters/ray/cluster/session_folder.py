@@ -1,8 +1,11 @@
 """Keeps Ray's folder usable and small.
 
-The embedded cluster runs this as a program, because it outlives the server. Without its socket, a
-raylet stays in the cluster but can start no worker. A removed socket still works through an open
-descriptor, so we put a link to ours in its place.
+A cleaner of /tmp, such as systemd-tmpfiles, may remove Ray's sockets and our certificates. Without
+its socket, a raylet stays in the cluster but can start no worker. A removed file still works
+through an open descriptor. So we keep one open for each, and put a link to /proc/PID/fd/N in place
+of a removed file.
+
+The embedded cluster outlives the server, so it runs this module as a program.
 """
 
 from __future__ import annotations
@@ -34,9 +37,10 @@ _WORKER_LOG = re.compile(
 
 
 def logs_to_remove(sizes: Mapping[Path, int], living: Collection[int]) -> list[Path]:
-    """Return the logs of dead workers that exceed the limits.
+    """Return the oldest logs of dead workers, as far as they exceed the limits.
 
-    ``sizes``: bytes, the newest file first. ``living``: pids.
+    The newest logs stay, up to MAX_DEAD_FILES files and MAX_DEAD_BYTES. ``sizes``: bytes, the
+    newest file first. ``living``: pids.
     """
     dead_logs = []
     for path in sizes:
@@ -86,8 +90,8 @@ class SessionFolder:
     def _claim_folder(self) -> None:
         """Make sure that the private folder exists and is ours. Raises OSError.
 
-        After a cleaning, another user can take the folder's name, and plant sockets and links
-        there.
+        After a cleaner has removed it, another user can create a folder of that name, and plant
+        sockets and links there. Root takes such a folder back.
         """
         if os.geteuid() == 0:
             claim_folder(self._private, 0, os.getegid())
@@ -96,10 +100,12 @@ class SessionFolder:
     def _repair(self) -> None:
         """Recreate missing folders, and link to our descriptors in place of removed files."""
         self._claim_folder()
+        # Our lock makes systemd-tmpfiles skip the folder. A recreated folder needs a new lock.
         if self._held.list_removed():
             self._held.hold(self._private)
         for name in ("sockets", "logs/events"):
             (self._session / name).mkdir(parents=True, exist_ok=True)
+        # Open each real file now, while it exists. Links are our own replacements.
         for path in (*self._session.glob("sockets/*"), *self._private.glob("*.pem")):
             if not path.is_symlink():
                 self._keep_open(path)
@@ -108,6 +114,7 @@ class SessionFolder:
             for path, descriptor in self._descriptors.items()
         }
         targets[self._session.with_name("session_latest")] = self._session
+        # The name of a dead socket must stay free for a node that restarts.
         for path, target in targets.items():
             if not os.path.lexists(path) and not _is_dead_socket(target):
                 path.symlink_to(target)

@@ -46,10 +46,14 @@ def main() -> None:
 def become_worker(address: str, preload: str) -> None:
     """Start a Ray worker, from the template if possible.
 
-    Return in exactly one process, which has our ``sys.argv``: a fork of the template at
-    ``address``, or else this one.
+    Returns in exactly one process, which has our ``sys.argv`` and goes on as the worker:
+
+    - If ``address`` is free, this process becomes the template, and its first fork returns.
+    - If a template listens there and forks for us, the fork returns and this process exits.
+    - If neither works, this process returns, and imports everything itself.
     """
-    for _ in range(2):  # an outdated template gives up its address instead of forking
+    # An outdated template gives up its address instead of forking. The second round takes it.
+    for _ in range(2):
         listener = _listen(address)
         if listener is not None:
             with listener:
@@ -75,34 +79,49 @@ def _listen(address: str) -> socket.socket | None:
 
 
 def _request_fork(address: str) -> bool:
-    """Return whether a fork has taken our place. Raises OSError."""
+    """Ask the template for a fork, and return whether one has taken our place. Raises OSError.
+
+    The fork offers itself and goes on only if we accept. So one that comes after our timeout does
+    not become a second worker with our id.
+    """
     with socket.socket(socket.AF_UNIX) as template:
         template.settimeout(FORK_S)
         template.connect(address)
-        _find_peer(template)
+        _find_peer(template)  # refuses a socket of another user
         return template.recv(1) == _OFFER and template.send(_ACCEPT) == 1
 
 
 def _run_template(listener: socket.socket, preload: str) -> None:
-    """Import, then fork our own worker and all later ones. Returns only in the forks."""
+    """Import the module ``preload``, then fork our own worker and all later ones.
+
+    Returns only in the forks. The calling process stays as the template.
+    """
     import ctypes
     import signal
 
     parent_pid = os.getppid()
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)  # forks don't inherit this
+    # The kernel kills the template when its parent, the raylet, ends. Forks don't inherit this.
+    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
     if os.getppid() != int(os.environ.get("RAY_RAYLET_PID", parent_pid)):
         os._exit(1)  # the raylet has ended already
-    environment = set(_read_words("self", "environ"))  # the raylet shuffles them
+    # A later worker may use this template only if its environment is equal. Compare sets, because
+    # the raylet shuffles the variables.
+    environment = set(_read_words("self", "environ"))
     began_ns = time.time_ns()
-    gc.disable()  # imports leave little garbage
+    # Imports leave little garbage, so collections would only slow them down.
+    gc.disable()
     __import__(preload)
     gc.enable()
+    # Note each imported file's inode, size and time, to notice an upgrade later.
     stamps = _stamp_modules(began_ns)
     previous_handler = signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # the kernel reaps the workers
     if os.fork():  # the parent stays as the template, and the child becomes this worker
         sys.argv[1:] = _serve_forks(listener, environment, stamps)
+    # From here on, this is a worker: the first fork, or one that ``_serve_forks`` has made.
     signal.signal(signal.SIGCHLD, previous_handler)
-    os.setpgid(0, 0)  # Ray may kill a worker's whole process group
+    # Ray may kill a worker's whole process group, which must not include the template.
+    os.setpgid(0, 0)
+    # Read the storage settings again, because they may have changed since the import.
     sys.modules[preload].renew()
 
 
@@ -111,7 +130,9 @@ def _serve_forks(
 ) -> list[str]:
     """Fork a worker for each request. Returns only in the forks, with their arguments.
 
-    The template retires when a requester has another ``environment``, or a module has changed.
+    The template retires when a requester has another ``environment``, or when an imported file no
+    longer matches its entry in ``stamps``. It then frees its address for a new template, and exits
+    after its last worker.
     """
     # The words of a command line before the worker's arguments: Python, its options, the script.
     program_words = len(sys.orig_argv) - len(sys.argv) + 1
@@ -119,6 +140,7 @@ def _serve_forks(
         request, _ = listener.accept()
         with request:
             try:
+                # The requester sends nothing. We read its environment and arguments from /proc.
                 pid = _find_peer(request)
                 their_environment = _read_words(pid, "environ")
                 arguments = _read_words(pid, "cmdline")[program_words:]
@@ -132,12 +154,15 @@ def _serve_forks(
                     continue  # only the child goes on below
             except OSError:
                 continue
+            # This is the fork. It becomes the worker only if the requester still waits for it.
             listener.close()
             if not _is_accepted(request):
                 os._exit(0)
             return arguments
     try:
-        os.wait()  # for all workers, so that they stay below their raylet
+        # Stay until all workers have ended, so that they remain descendants of their raylet. With
+        # SIGCHLD ignored, this waits for all of them and then raises.
+        os.wait()
     finally:
         os._exit(0)
 
@@ -168,10 +193,10 @@ def _read_words(pid: int | str, name: str) -> list[str]:
 
 
 def _stamp_modules(began_ns: int) -> dict[str, ModuleStamp]:
-    """Return the stamps of all imported files and of the folders on ``sys.path``.
+    """Return the inode, size and mtime of all imported files and of the folders on ``sys.path``.
 
-    A file that has changed since the imports began gets None, so the next request finds the
-    template outdated.
+    A file that has changed since the imports began at ``began_ns`` may have been read in its old
+    form. It gets None, so the next request finds the template outdated.
     """
     module_paths = (
         getattr(module, "__dict__", {}).get("__file__") for module in list(sys.modules.values())

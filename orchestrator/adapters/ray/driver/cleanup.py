@@ -2,6 +2,10 @@
 
 Each node runs one cleanup task at a time, for all waiting groups, oldest first. A task starts a
 process that imports Ray, so one task per group and try would overload a busy node.
+
+A "group" is one attempt of a job, and its key is ``<job>.<attempt>``. A cleanup kills its processes
+and removes its folders. A "site" names the processes and shared memory that one Ray node can reach.
+The nodes of a local cluster share one site.
 """
 
 from __future__ import annotations
@@ -59,6 +63,7 @@ class CleanupQueue:
             for begun in keys:
                 del self._waiting[begun]
         result = self._finished.pop(key, None)
+        # Some callers never return for their result.
         while len(self._finished) > KEPT_RESULTS:
             oldest = next(iter(self._finished))
             del self._finished[oldest]

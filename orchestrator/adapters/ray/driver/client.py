@@ -2,6 +2,9 @@
 
 Every call returns, raises its own error, or raises Unavailable within its time limit, even if the
 driver or Ray hangs.
+
+Each call has a number, which its response repeats. The driver is "silent" if a call has timed out,
+and no message at all has come since that call began.
 """
 
 from __future__ import annotations
@@ -83,10 +86,12 @@ class DriverClient:
         # The next message ends it.
         self._silence = (-1, 0.0)
         server_socket, driver_socket = socket.socketpair()
+        # Without a time limit, a send to a stuck driver would block once the buffer is full.
         server_socket.setsockopt(
             socket.SOL_SOCKET, socket.SO_SNDTIMEO, struct.pack("ll", SEND_S, 0)
         )
         with driver_socket, open(log, "ab", opener=private_opener) as output:
+            # Start with an empty log. The driver appends, so that we can also empty it later.
             output.truncate(0)
             self._process = subprocess.Popen(
                 [sys.executable, *PROGRAM, str(driver_socket.fileno())],
@@ -126,6 +131,7 @@ class DriverClient:
         """Why the driver must be replaced; None: it works."""
         if not self.alive:
             return "the driver process exited"
+        # The driver grows with each job. Replace it only at a moment when no call would fail.
         if self._is_too_large() and not self._pending_responses:
             return "the driver process had grown too large, so a new one replaces it"
         since = self._silent_since
@@ -150,6 +156,8 @@ class DriverClient:
         response = SimpleQueue[tuple[bool, Any]]()
         count_before = self._received_count
         is_silent = self._silent_since is not None
+        # Each reconciler pass sends the frequent requests, and must not wait long for a silent
+        # driver.
         limit_s = SILENT_LIMIT_S if is_silent and request.is_frequent else request.limit_s
         self._pending_responses[number] = response
         try:
@@ -158,6 +166,8 @@ class DriverClient:
         except Empty:
             if self._received_count != count_before:  # the driver lives, only this call is slow
                 raise Unavailable(f"ray: no response within {limit_s:g} s") from None
+            # Nothing has come during this call. If the recorded silence has the same message count,
+            # it still lasts and keeps its start time.
             count_before_silence, _ = self._silence
             if count_before_silence != count_before:  # a new silence begins
                 self._silence = count_before, time.monotonic()
@@ -191,10 +201,12 @@ class DriverClient:
                 number, succeeded, value = self._connection.recv()
                 self._received_count += 1
                 response = self._pending_responses.get(number)
-                if response is not None:
+                if response is not None:  # else its caller has given up
                     response.put((succeeded, value))
-                if number == 0 and succeeded:  # that is how the driver reports a group's news
+                # After the connection, the driver uses the number 0 to say that a group has news.
+                if number == 0 and succeeded:
                     self._wake()
+        # Without its socket, the driver is useless even if it still runs.
         self._process.kill()
         self._process.wait()
         self._connection.close()

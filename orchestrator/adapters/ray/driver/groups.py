@@ -9,6 +9,11 @@ job and attempt.
 
 Import this module only after ``session.connect``, because Ray reads its settings when it is
 imported.
+
+The coordinator leads the attempt, and an agent runs its ranks on each node. A placement group is
+also called a reservation. A copy holder is an agent without one, which keeps a copy of the
+snapshots of a job on another node. ``key`` is ``<job>.<attempt>`` or that pair. ``fence`` is the
+number of this server's lease: a coordinator that has seen a higher one refuses the call.
 """
 
 from __future__ import annotations
@@ -126,11 +131,16 @@ class RayGroups:
     def _observe(
         self, keys: Sequence[tuple[str, int]], fence: int | None
     ) -> dict[tuple[str, int], GroupView]:
-        """Ask the coordinators of these groups for their reports, all at once."""
+        """Ask the coordinators of these groups for their reports, all at once.
+
+        A group is PRESENT if its coordinator answers, and ABSENT if it has neither a coordinator
+        nor a reservation. Otherwise it is SILENT.
+        """
         # Coordinators that responded last time are called directly, which works even while Ray's
         # control service hangs. All others are looked up with two queries in total, because a busy
         # Ray is too slow for queries per group.
         responsive = self._responsive
+        # If this call fails, the next one looks all groups up again.
         self._responsive = {}
         needs_lookup = any(key not in responsive for key in keys)
         existing = self._list_groups_in_ray() if needs_lookup else set()
@@ -164,7 +174,11 @@ class RayGroups:
         return views
 
     def _await_news(self, coordinators: dict[tuple[str, int], ActorHandle]) -> None:
-        """Keep one long poll open on each coordinator, which wakes the server when it has news."""
+        """Keep one long poll open on each coordinator, which wakes the server when it has news.
+
+        ``news`` returns the number of the coordinator's latest news once that differs from
+        ``seen``. -1 means that we have seen none.
+        """
         news_calls: dict[tuple[str, int], tuple[ray.ObjectRef, int]] = {}
         for key, coordinator in coordinators.items():
             call, last_number = self._news_calls.get(key, (None, -1))
@@ -188,6 +202,7 @@ class RayGroups:
 
         ``spared``: see ``OrphanFinder.groups``.
         """
+        # The parser expects names of actors, which have a dot after the group's key.
         return call_with_timeout(
             lambda: (
                 self._list_groups_in_ray(may_lag=True)
@@ -206,8 +221,10 @@ class RayGroups:
         if not may_lag or time.monotonic() >= valid_until:
             table = ray.util.placement_group_table().values()
             names = [group["name"] for group in table if group["state"] != "REMOVED"]
+            # The longer Ray's table is, the longer we reuse it.
             self._cached_reservations = names, time.monotonic() + len(table) // LISTED_PER_S
-        # Each ``_is_ours`` is a call to Ray, so skip the groups that are known from their actors.
+        # Ray lists the placement groups of all namespaces. Each ``_is_ours`` is a call to Ray, so
+        # skip the groups that are known from their actors.
         others = [name for name in names if _parse_group_keys([name]) - with_actors]
         return with_actors | _parse_group_keys(name for name in others if _is_ours(name))
 
@@ -215,6 +232,8 @@ class RayGroups:
         """Reserve an attempt's nodes, and start its coordinator and first agents."""
         if spec.unix_user and not spec.unix_user.optional:
             check_certificates_for_unix_user()
+        # Ranks may fork from an interpreter that the node keeps ready, if it does so for this
+        # framework.
         warm = base_framework(spec.framework) in self._warm.frameworks
         call_with_timeout(
             lambda: self._create(replace(spec, warm=warm), secrets, fence),
@@ -222,10 +241,13 @@ class RayGroups:
         )
 
     def _create(self, spec: GroupSpec, secrets: Secrets, fence: int) -> None:
+        """Reserve the nodes, then start the coordinator and the first agents, unless it exists."""
         # An existing coordinator may have released some nodes, which we must not reserve again.
         if _find_coordinator(spec.key) is not None:
             return
         _call_for_each_node(partial(reserve_node, spec), spec.nodes)
+        # The coordinator runs on the head, outlives this driver, and restarts after each crash.
+        # ``split_arguments`` keeps its arguments out of Ray's object store.
         make_remote(Coordinator).options(
             name=coordinator_name(spec.key),
             lifetime="detached",
@@ -236,8 +258,10 @@ class RayGroups:
             max_task_retries=0,
             max_concurrency=1000,
         ).remote(*split_arguments(spec, secrets, fence))
+        # Pickle the spec once for all agents.
         pickled = PickledArgument(spec)
-        # Saves time: the coordinator makes missing agents, but its own process must start first.
+        # This only saves time. The coordinator starts all missing agents and handles lost nodes,
+        # but its own process must start first.
         for node in spec.nodes[:AGENTS_STARTED_BY_SERVER]:
             with contextlib.suppress(NodeGone):
                 make_agent(pickled, node, secrets)
@@ -258,7 +282,8 @@ class RayGroups:
 
     def grant(self, spec: GroupSpec, grant: Grant, fence: int) -> None:
         """Reserve new nodes for a running group, and tell its coordinator about them."""
-        # Remember the node for the group's removal, because its agent may be dead by then.
+        # A copy holder has no reservation. Remember its node for the group's removal, because its
+        # agent may be dead by then.
         if grant.copy_holder is not None:
             self._copy_holder_ids[spec.key] = {grant.copy_holder.node_id}
 
@@ -281,7 +306,11 @@ class RayGroups:
         fence: int,
         will_resume: bool = False,
     ) -> None:
-        """Ask a coordinator to end its ranks. Does nothing if it does not answer."""
+        """Ask a coordinator to end its ranks. Does nothing if it does not answer.
+
+        ``grace_s``: seconds from SIGTERM to SIGKILL. ``save``: then write the newest state to
+        storage. ``will_resume``: also save what verifies the later resume.
+        """
 
         def ask() -> None:
             coordinator = _find_coordinator(group_key(job_id, attempt))
@@ -319,6 +348,8 @@ class RayGroups:
 
     def call_exec(self, job_id: str, attempt: int, node: int, method: str, *args: object) -> Any:
         """Call ``method`` on the agent that runs a command. Raises ValueError if that has ended."""
+        # Pass the arguments by name, because Ray accepts no others for the agent of an older
+        # release.
         arguments = dict(zip(EXEC_PARAMETERS[method], args, strict=True))
 
         def ask() -> Any:
@@ -332,6 +363,7 @@ class RayGroups:
                 pass
             except ray.exceptions.RayError as error:
                 raise Unavailable(f"the command's node did not respond: {error}") from error
+            # The agent does not exist, or has died.
             raise ValueError(
                 "the command was ended, because the job has stopped or left its node; "
                 "`keepstep get` shows the job's state"
@@ -367,10 +399,12 @@ class RayGroups:
     def _remove(self, key: str, fence: int, keep_snapshots: bool) -> bool:
         """End a group's actors and processes, and release its nodes.
 
-        Return whether Ray has confirmed that nothing is left.
+        The coordinator normally cleans up the nodes through its agents. If it cannot, ``_sweep``
+        does it. Return whether Ray has confirmed within 5 s that nothing is left.
         """
         coordinator = _find_coordinator(key)
         places = list_reserved_nodes(key)
+        # If this try fails, the next one finds no reservations, but must still sweep these nodes.
         self._reserved_node_ids.setdefault(key, set()).update(place.node_id for place in places)
         # Find the copy holders now, because closing the coordinator ends them.
         self._copy_holder_ids.setdefault(key, set()).update(_find_copy_holders(key, places))
@@ -399,14 +433,16 @@ class RayGroups:
         return False
 
     def _sweep(self, key: str, node_ids: set[str], keep_snapshots: bool) -> None:
-        """End a group's processes and free its shared memory without agents.
+        """End a group's processes and free its shared memory without the help of its agents.
 
-        Covers all living nodes if the group's nodes are unknown. A process that survives SIGKILL
-        hangs in the kernel, in a driver or file system. It executes no more code, so the job can
-        continue. A later search for orphans removes what it leaves behind.
+        Covers those of ``node_ids`` that still live, or all living nodes if there are none. Raises
+        Unavailable while a node has not finished, so that the caller tries again.
 
-        Raises Unavailable while a node has not finished, or for KERNEL_S while a process hangs.
+        A process that survives SIGKILL hangs in the kernel, in a driver or file system. We raise
+        for KERNEL_S, and then count it as ended, because it executes no more code. A later search
+        for orphans removes what it leaves behind.
         """
+        # Nodes that share processes and shared memory have the same site, and need one cleanup.
         living_sites = {node["NodeID"]: cleanup_site(node) for node in ray.nodes() if node["Alive"]}
         swept_ids = (node_ids & living_sites.keys()) or set(living_sites)
         swept_ids |= self._copy_holder_ids.get(key, set()) & living_sites.keys()

@@ -51,11 +51,15 @@ def decide_refill(
 
     ``used_pids``: the pids of its workers that have run something. ``has_job``: one of them holds
     resources, so the refill waits a little. PURE.
+
+    ``before.due_at`` is None if the node had an unused worker at the last check. Otherwise it is
+    the time to ask for one: after the delay, or again if the last request has brought none.
     """
     if idle:
         return False, RefillState(None, used_pids)
     due_at = before.due_at
-    # The worker that we asked for may have come and been taken between two checks.
+    # Begin a new wait if the unused worker has just been taken. A newly used pid means the same:
+    # the worker that we asked for came and was taken between two checks.
     if due_at is None or used_pids - before.used_pids:
         due_at = now + (REFILL_DELAY_S if has_job else 0)
     if now < due_at:
@@ -64,9 +68,10 @@ def decide_refill(
 
 
 def skip_delay(state: RefillState, now: float) -> RefillState:
-    """Make a refill due that only waits for its job to start.
+    """Return the state with its refill due now, if that only waits out REFILL_DELAY_S.
 
-    One whose worker may be starting keeps its time. PURE.
+    A later ``due_at`` means that we have asked for a worker, which may still be starting. That time
+    stays. PURE.
     """
     is_delayed = state.due_at is not None and state.due_at <= now + REFILL_DELAY_S
     return state._replace(due_at=now) if is_delayed else state
@@ -99,7 +104,7 @@ class IdleWorkers:
         """Keep checking all living nodes while this server leads, and refill their workers."""
         import ray
 
-        # The driver needs the same for its first job.
+        # Import the actors' modules now, because the driver needs them for its first job.
         import workers.coordinator.preload  # noqa: F401
 
         with ThreadPoolExecutor(8, "idle-workers") as pool:
@@ -120,9 +125,12 @@ class IdleWorkers:
 
     def _wait_for_check(self) -> None:
         """Sleep until the next check: briefly after an event, and long while all is quiet."""
+        # The more nodes there are, the longer the pause that nothing can shorten.
         min_pause_s = len(self._refills) / NODES_PER_S
         time.sleep(min_pause_s)
+        # The end of a job cuts the usual pause short.
         self._job_ends.wait(max(0.0, CHECK_S - min_pause_s))
+        # If all nodes have their worker and nothing has happened lately, wait for activity.
         if may_rest(self._refills.values(), time.monotonic() - self._event_at):
             self._activity.wait(QUIET_CHECK_S - CHECK_S)
         if self._activity.is_set():
@@ -146,6 +154,8 @@ def add_worker(node_id: str, cancelled: threading.Event) -> None:
     import ray
 
     node = next((node for node in ray.nodes() if node["NodeID"] == node_id), None)
+    # A refill is due at once. ``due_at`` becomes None when the second worker is there, and
+    # ``reserved=1`` leaves the first one out of the count.
     state = RefillState(due_at=0.0)
     deadline = time.monotonic() + WORKER_START_S
     while (

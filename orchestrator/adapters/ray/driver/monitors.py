@@ -3,6 +3,11 @@
 - The actors belong to the driver, so Ray ends them with it. They also end when the server no longer
   leads, and so stops asking.
 - One thread talks to all of them and waits for none. ``reports`` only reads what has arrived.
+
+A "worker" is one Ray node. A "machine" is all workers with the same name, such as containers on one
+host. A monitor reports conditions (faults), and a latched one stays after its signal is gone. A
+report's ``memory`` is the monitor's state as text, from which its successor starts. A report is
+``settled`` once its monitor has run long enough to find lasting faults.
 """
 
 from __future__ import annotations
@@ -84,7 +89,8 @@ class MonitoredNode:
 def common_offset(offsets: list[float]) -> float:
     """Return the offset from the server's clock that most machines share, in seconds.
 
-    It is not 0 if the wrong clock is the server's.
+    That is the median over the machines and the server, whose offset is 0. So it differs from 0 if
+    the wrong clock is the server's. One machine alone cannot outvote the server.
     """
     return statistics.median([0.0, *offsets]) if len(offsets) > 1 else 0.0
 
@@ -95,7 +101,8 @@ def report_machine(workers: Sequence[MonitoredNode]) -> HealthReport | None:
     if len(workers) == 1 or not reports:
         return workers[0].report
     merged = machine_reports.merge_reports(reports)
-    # Count only reports since the newest worker came, so that a dead predecessor has none.
+    # Different boot ids mean that different machines use this name. Count only reports since the
+    # newest worker came, because a dead worker from before a reboot has another id too.
     since = workers[-1].listed_at
     boot_ids = {
         load_monitor_state(report.memory).real.boot_id
@@ -187,6 +194,7 @@ class RayMonitors:
         return machine_reports.merge_reports(reports)
 
     def check(self, name: str, level: CheckLevel) -> tuple[CheckResult, ...]:
+        """Run the active checks on all workers of a machine, and merge their results."""
         try:
             return machine_reports.merge_checks(
                 self._check_worker(node, actor, level) for node, actor in self._await_monitors(name)
@@ -206,6 +214,7 @@ class RayMonitors:
             (results,) = _await_answers([call], checks_timeout_s(self._config))
         except Unavailable as error:
             return (CheckResult("monitor", CheckStatus.UNKNOWN, str(error)),)
+        # Look again. If a job took the GPUs during the check, a failed GPU test proves no fault.
         was_disturbed_by_job = use_gpus and not all(map(_are_gpus_free, gpu_workers))
         if was_disturbed_by_job:
             return tuple(map(_excuse_gpu_failure, results))
@@ -215,6 +224,8 @@ class RayMonitors:
         """Check the network with an all-reduce between the newest workers of two machines."""
         try:
             monitors = [self._await_monitors(name)[-1] for name in pair]
+            # First each side says how it can take part, or None without PyTorch. Then both join as
+            # ranks.
             offers = _await_answers(
                 [
                     actor.offer_all_reduce.remote(node.address, use_gpus and _are_gpus_free(node))
@@ -238,9 +249,10 @@ class RayMonitors:
             return CheckResult(pairing.NAME, CheckStatus.UNKNOWN, str(error))
 
     def prove_storage(self, node_id: str, url: str, nonce: str) -> str | None:
-        """Return the node's ``storage_proof.respond``.
+        """Ask a node to answer the challenge ``nonce`` in the storage at ``url``.
 
-        A task does it, because jobs wait for this, and a new node has no monitor yet.
+        Return the result of ``storage_proof.respond``. A Ray task runs it, because jobs wait for
+        the proof, and a new node has no monitor yet.
         """
         import ray
 
@@ -257,22 +269,26 @@ class RayMonitors:
         return self._settings.config
 
     def _await_monitors(self, name: str) -> list[tuple[MonitoredNode, ActorHandle]]:
-        """Return a machine's workers and their actors, once all have answered a poll.
+        """Return a machine's workers and their monitors, once all have answered a poll.
 
-        Skips the start delay. Raises Unavailable.
+        A new node gets its monitor only after a delay, which this call skips. Raises Unavailable.
         """
         began = time.monotonic()
         while time.monotonic() - began < RESPONSE_S:
             workers = self._machines.get(name, ())
+            # Give up on an unknown name only after a list of nodes that is newer than this call.
             if not workers and self._listed_at > began:
                 raise Unavailable(
                     f"node {name} has no monitor: it has left the cluster, "
                     "or is the head of a local cluster"
                 )
             with self._lock:
+                # ``answer_number`` is -1 until a monitor's first answer.
                 have_all_answered = all(node.answer_number >= 0 for node in workers)
                 if workers and have_all_answered:
                     return [(node, node.actor) for node in workers]
+                # Let the polling thread start missing monitors now. Those that have failed keep
+                # their backoff.
                 for node in workers:
                     if not node.failures:
                         node.start_at = 0.0
@@ -297,7 +313,7 @@ class RayMonitors:
     def _tick(self, settings: MonitorSettings, now: float) -> None:
         """Follow Ray's list of nodes, start or replace monitors, and poll those that are due."""
         listed_at, ray_nodes = self._listing()
-        if not self.are_wanted():
+        if not self.are_wanted():  # this server no longer leads, so end all monitors
             self._replace_nodes({})
         elif listed_at > self._listed_at:
             start_at = now + settings.config.start_delay_seconds
@@ -305,12 +321,14 @@ class RayMonitors:
             self._listed_at = listed_at
         self._start_due_monitors(settings, now)
         nodes = self._nodes.values()
+        # The clock offset that most nodes share. ``_poll`` does not blame a node for that much.
         common_offset_s = common_offset(
             [node.clock_offset_s for node in nodes if node.clock_offset_s is not None]
         )
         for node in nodes:
             self._mark_if_silent(node, settings, now)
             actor = node.actor
+            # None while no poll is open.
             asked_at = node.poll_sent_at
             is_poll_overdue = asked_at is not None and now - asked_at > SILENT_S
             if node.error is not None or is_poll_overdue:
@@ -324,7 +342,10 @@ class RayMonitors:
                 self._poll(node, actor, settings, common_offset_s)
 
     def _start_due_monitors(self, settings: MonitorSettings, now: float) -> None:
-        """Start a few of the missing monitors. Nodes with recorded devices skip the first delay."""
+        """Start a few of the missing monitors, so that Ray can still start jobs meanwhile.
+
+        A node with a recording, a file that stands in for its real devices, skips the first delay.
+        """
         unmonitored = [node for node in self._nodes.values() if node.actor is None]
         due = [
             node
@@ -345,6 +366,8 @@ class RayMonitors:
             raw = alive[node_id]
             name = name_of_raylet(raw)
             runs_jobs = "CPU" in raw["Resources"]
+            # If the whole cluster runs on this machine, the monitors of its nodes cover the head
+            # too.
             if runs_jobs or (name == HEAD and not self._here):
                 monitored[node_id] = MonitoredNode(
                     name,
@@ -379,13 +402,17 @@ class RayMonitors:
         self._machines = machines
 
     def _start_monitor(self, node: MonitoredNode, settings: MonitorSettings) -> None:
+        """Start a monitor actor on a node, from the state that its predecessor has left."""
         from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
         on_node = NodeAffinitySchedulingStrategy(node.node_id, soft=False)
-        # A head must not end the launchers that its local nodes share.
+        # A monitor also manages its node's warm launchers (interpreters that have imported a
+        # framework). A head gets no policy, or it would end the launchers that its local nodes
+        # share.
         warm = self._warm if node.runs_jobs else None
         memory = _get_monitor_memory(node, settings)
-        # The memory is saved per machine, so its inventory may be that of an unequal sibling.
+        # The saved memory is per machine, so its list of devices may be that of a worker with
+        # another number of GPUs. This monitor would report those devices as missing.
         if node.report is None and any(
             sibling.gpus != node.gpus for sibling in self._machines[node.name]
         ):
@@ -395,6 +422,7 @@ class RayMonitors:
             .options(scheduling_strategy=on_node)
             .remote(settings.config, settings.storage, memory, warm)
         )
+        # The actor takes the node's idle Ray worker, which IdleWorkers then replaces.
         self._activity.set()
 
     def _poll(
@@ -409,6 +437,7 @@ class RayMonitors:
         sent_at = time.time()
         node.poll_sent_at = now
         node.next_poll_at = now + settings.config.poll_seconds
+        # The silence counts from the first poll without an answer. An answer resets it.
         node.silent_since = node.silent_since or now
         offset_s = node.clock_offset_s
         if offset_s is not None:
@@ -481,6 +510,7 @@ class RayMonitors:
             warning = make_warning(
                 SILENT, "The monitor does not answer, so new faults go unnoticed", began, remedy
             )
+            # Keep the last known conditions, because a missing one would count as ended.
             node.report = HealthReport(
                 (*list_all_conditions(load_monitor_state(memory), settings.config.rules), warning),
                 memory,
@@ -515,6 +545,7 @@ def _are_gpus_free(node: MonitoredNode) -> bool:
 
 
 def _excuse_gpu_failure(result: CheckResult) -> CheckResult:
+    """Turn a failed GPU check into UNKNOWN, for a node whose GPUs a job took meanwhile."""
     if result.name in ("gpu", "all_reduce") and result.status is CheckStatus.FAILED:
         return replace(
             result,

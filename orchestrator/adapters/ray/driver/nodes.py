@@ -57,6 +57,8 @@ class RayNodes:
         announced_ids = call_with_timeout(
             lambda: connected_notices().read(raw["NodeID"] for raw in raw_nodes)
         )
+        # A machine gets a new id at each start. Collect its earlier ids that ended with an
+        # announcement, so that those stops do not count as losses.
         stopped_ids_by_name: dict[str, list[str]] = {}
         for raw in raw_nodes:
             if not raw["Alive"] and raw["NodeID"] in announced_ids:
@@ -70,6 +72,7 @@ class RayNodes:
                     shuts_down=node.id in announced_ids,
                     stopped_ids=tuple(stopped_ids_by_name.get(node.name, ())),
                 )
+            # Coordinators run on the head, so it must not have an older KeepStep than this server.
             if node.head and raw["Alive"] and not self._here and self._head_version.is_old(node.id):
                 node = replace(node, outdated=True)
             nodes.append(node)
@@ -96,6 +99,8 @@ class RayNodes:
         """Pass the demand to Ray's autoscaler. Raises Unavailable."""
         from ray.autoscaler.sdk import request_resources
 
+        # ``demand`` has pairs of one node's requirements and the number of such nodes. Ray wants
+        # one bundle for each node, with its memory in bytes.
         needs_per_node = [need for need, count in demand for _ in range(count)]
         bundles = [
             {
@@ -125,6 +130,7 @@ def _build_label_selector(need: NodeRequirements) -> dict[str, str]:
     for name, values in need.selector.labels:
         ray_name = RAY_GPU_TYPE if name == GPU_TYPE else name
         allowed_values[ray_name] = values
+    # Leave out a label without values or with an empty one, and below, each term that Ray rejects.
     terms = {
         name: f"in({','.join(sorted(values))})"
         for name, values in allowed_values.items()
@@ -169,7 +175,12 @@ class HeadVersion:
         self._asked_at: float | None = None
 
     def is_old(self, head_id: str) -> bool:
-        """Return whether the head has reported an older schema. Only the first call waits."""
+        """Return whether the head has reported an older schema of messages than ours.
+
+        A Ray task asks the head in the background, and only the first call waits for it. Until the
+        head is known to be current, we ask again every ASK_AGAIN_S, because an operator may upgrade
+        it without restarting Ray.
+        """
         with self._lock:
             wait_s = FIRST_WAIT_S if self._asked_at is None else 0.0
             is_known_current = self._schema is not None and self._schema >= SCHEMA

@@ -59,6 +59,10 @@ class OrphanFinder:
         self._orphaned_groups.discard(key)
 
     def _start_searches(self) -> None:
+        """Start a search on each node for which one is due, and forget the nodes that have left.
+
+        Nodes that share processes and shared memory form one site, which needs only one search.
+        """
         now = time.monotonic()
         nodes = list_cleanup_sites()
         self._next_search_at = {

@@ -70,7 +70,7 @@ def main() -> None:
         except Exception as error:
             responses.send(0, succeeded=False, value=str(error))
             os._exit(1)
-        # IdleWorkers waits for these two.
+        # These two tell IdleWorkers to check soon whether each node still has an unused Ray worker.
         activity = threading.Event()
         job_ends = threading.Event()
         adapters = _start_adapters(cluster, responses, activity, job_ends)
@@ -82,6 +82,7 @@ def main() -> None:
                 pool.submit(_respond, responses, number, request, adapters)
                 if isinstance(request, RemoveGroupRequest):
                     job_ends.set()
+                # Routine polls and requests to the autoscaler start no actor or task.
                 if not request.is_frequent and not isinstance(request, AutoscaleRequest):
                     activity.set()  # the request may take an idle worker
     except (EOFError, OSError):
@@ -105,6 +106,7 @@ def _start_adapters(
     groups = RayGroups(report_news, cluster.namespace, here=is_local, warm=cluster.warm)
     nodes = RayNodes(SteadyClock(), here=is_local)
     monitors = RayMonitors(lambda: nodes.listing, activity, here=is_local, warm=cluster.warm)
+    # It runs in its own thread, and only while this server leads and so wants monitors.
     if cluster.warm.frameworks:
         IdleWorkers(monitors.are_wanted, activity, job_ends)
     warm_ups = RayWarmUps(cluster.namespace, cluster.warm.frameworks)
@@ -152,12 +154,13 @@ def _respond(
                 error,
             )
             os._exit(1)
+        # Unpickling another error could make the server import Ray, so send only its text.
         if type(error).__module__ not in _PLAIN_ERROR_MODULES:
             _log.exception("a call failed")
             value = RuntimeError(f"{type(error).__name__}: {error}")
     try:
         responses.send(number, succeeded, value)
-    except OSError:
+    except OSError:  # the server has ended
         os._exit(0)
 
 

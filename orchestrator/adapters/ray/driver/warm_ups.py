@@ -2,6 +2,9 @@
 
 The actors belong to the driver, so Ray ends them with it. Import this module only after
 ``session.connect``, because Ray reads its settings when it is imported.
+
+A warm-up builds a running job's runtime and imports its libraries on a free node, so that the node
+can take over quickly after a failure.
 """
 
 from __future__ import annotations
@@ -46,7 +49,8 @@ class RayWarmUps:
         """Get the only node of ``spec`` ready for its job. Return why that failed, or None."""
         if spec.unix_user and not spec.unix_user.optional:
             check_certificates_for_unix_user()
-        # It gets an id of its own. Under the job's, its leftovers would hold up the next attempt.
+        # The warm-up gets an id of its own. Under the job's id, its leftovers would hold up the
+        # job's next attempt.
         own_id = f"job-warm{b32encode(token_bytes(5)).decode().lower()}"
         spec = replace(
             spec, job_id=own_id, warm=base_framework(spec.framework) in self._warm_frameworks
@@ -54,8 +58,10 @@ class RayWarmUps:
         node_id = spec.nodes[0].node_id
         end_event = threading.Event()
         self._end_events[node_id] = end_event
-        self._ended_at[spec.key] = math.inf  # it has not ended yet
+        # It has not ended yet. The search for orphans spares all groups in this dict.
+        self._ended_at[spec.key] = math.inf
         try:
+            # Start an extra Ray worker for our actor, so that the node's idle one stays for a job.
             add_worker(node_id, end_event)
             return UNFINISHED if end_event.is_set() else self._run_actor(spec, secrets, end_event)
         finally:

@@ -5,6 +5,11 @@ PURE. Each compared job is known by a letter, its ``key``. Its trials are named 
     total cost = hours of the nodes x their price + hours of people x their wage + cost of failures
 
 All jobs are priced for equal work, and the lowest total wins.
+
+A trial is a short run of a job, and the full run is the real training that the study prices. The
+target is ``study.until``, a value of the metric to reach. ``length`` gives the full run as the
+steps of one job. ``trials.run(name)`` returns a trial's result, or raises TrialNeededError so that
+the trial is started and the study is evaluated again later.
 """
 
 from __future__ import annotations
@@ -93,10 +98,10 @@ class CostRanking:
 
 
 def build_compared_specs(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
-    """Return the jobs by letter.
+    """Return the specs of the compared jobs by letter: ``spec`` itself, then ``study.others``.
 
-    The others have the study's name, project, secrets and labels, so that their trials are found
-    with it.
+    The other jobs get the name, project, secrets and labels of ``spec``, so that a search for the
+    study also finds their trials.
     """
     shared = {
         "name": spec.name,
@@ -186,10 +191,10 @@ def conclude_study(trials: StudyContext) -> Findings:
 def _run_trials(
     trials: StudyContext, specs: Mapping[str, JobSpec], length: RunLength | None
 ) -> tuple[dict[str, ComparedJob], list[str]]:
-    """Return the jobs by letter, and why others are missing.
+    """Collect each job's speed trials. Return the jobs by letter, and why others are missing.
 
-    A job that fails once does not run again. Raises UnusableTrialError as soon as more trials
-    cannot lead to an answer.
+    A job that fails once is dropped, and does not run again. The trials with a kill are left to
+    ``_rank_jobs``. Raises UnusableTrialError as soon as more trials cannot lead to an answer.
     """
     names = [trials.spec.name, *(str(other["name"]) for other in trials.study.others)]
     labels = {
@@ -235,15 +240,20 @@ def _add_trial(job: ComparedJob, trial: TrialResult, study: Study) -> ComparedJo
                 )
             )
         distances.append(equal_work.measure_distance(trial, study.metric, study.until))
-        # Release 0.2 did not mark the trials that it stopped at their target.
+        # Release 0.2 cancelled a trial at its target without setting ``stop_at``. Set it here, or
+        # the trial would count as failed.
         if distances[-1].has_reached and trial.job.state is JobState.CANCELLED:
             trial = replace(trial, job=replace(trial.job, stop_at=trial.curve[-1].step))
-    measure_timing(trial)  # only to check that it can
+    measure_timing(trial)  # raises if the trial has not measured its speed
     return ComparedJob(job.name, job.spec, [*job.runs, trial], distances)
 
 
 def _require_equal_work(trials: StudyContext, jobs: Mapping[str, ComparedJob]) -> None:
-    """Raise UnusableTrialError if one job's steps cannot be converted into those of another."""
+    """Raise UnusableTrialError if one job's steps cannot be converted into those of another.
+
+    The conversion goes by the steps that each job needs to the target, or without a target by the
+    batch sizes.
+    """
     study = trials.study
     with_target = _retry_command(trials, "until=VALUE")
     for job in jobs.values():
@@ -283,11 +293,12 @@ def _choose_ranking(
     if length.key not in keys_at_target:
         if samples is None:
             raise UnusableTrialError(_describe_miss(trials, [jobs[length.key].name]))
-        # The job that sets the length has missed the target. Take one that has reached it, with
-        # its steps for the same samples.
+        # Progress is scaled by the job that sets the length, but that job has missed the target.
+        # Let one that has reached it set the length instead, with its steps for equal samples.
         key = keys_at_target[0]
         length = RunLength(key, samples.steps[key][0])
     by_progress = _rank_jobs(trials, jobs, equal_work.match_progress(jobs, length, study))
+    # The leaders are the cheapest job and those within its noise, so they are the answer.
     if by_samples is None or set(by_samples.leaders) != set(by_progress.leaders):
         return by_progress
     return replace(by_samples, caveat=_describe_other_totals(jobs, by_samples, by_progress, study))
@@ -371,11 +382,13 @@ def _write_verdict(
 ) -> tuple[str, str]:
     """Return the verdict, which is "winner", "tie" or "unknown", and the report's message.
 
-    A job that missed the target loses only if its steps so far already cost more.
+    If a job missed the target, its total is only a lower bound. So the verdict is "unknown" if such
+    a job is among the leaders, which are the cheapest job and those within its noise.
     """
     missed_names = [job.name for job in jobs.values() if job.missed_target]
     if any(jobs[key].missed_target for key in ranking.leaders):
         return "unknown", _describe_miss(trials, missed_names)
+    # Without prices, the totals are hours, which cannot be compared across kinds of hardware.
     hardware = {
         (job.spec.resources.gpus_per_node > 0, run.gpu_types)
         for job in jobs.values()

@@ -1,4 +1,9 @@
-"""The figures, tables and charts of the study ``compare``. PURE."""
+"""The figures, tables and charts of the study ``compare``. PURE.
+
+A trial is a short run of a compared job, and ``job.runs`` are its trials. The target is
+``study.until``, a value of the metric to reach. The full run is the real training, as projected
+from the trials.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,7 @@ def collect_figures(
     seconds_to_target = None
     cost_to_target = None
     if len(steps_to_target) == len(timings):  # every trial has reached the target
+        # The time to the target leaves out ``end_s``, which a run needs after its last step.
         seconds_to_target = MedianRange.of(
             [
                 timed.seconds_for(steps) - timed.end_s
@@ -71,6 +77,7 @@ def collect_figures(
         "steps": run.steps,
         "seconds": run.seconds,
         "expected_failures": run.failures,
+        # ``run.cost`` includes the cost of failures, which has its own figure.
         "cost_of_nodes": run.cost.value - (lost_cost or 0.0) if run.cost else None,
         "cost_of_failures": lost_cost,
         "cost_of_people": labor_cost,

@@ -3,6 +3,12 @@
 PURE. Noise is whatever differs without a restart. If the weights and the loss have none, then noise
 is harmless, like a clock, and everything else must be equal in every bit. Otherwise a step must
 differ by the measure of ``keepstep.verification``, and stand out from the noise.
+
+The disturbed trial was killed and suspended, and has resumed each time. An entry is one named part
+of a rank's state, such as a tensor or a metric. After each step, it has a fingerprint: a digest
+that shows whether two values differ, and a sketch, a short vector that shows by how much. A series
+is the fingerprints of one entry over the steps. A DISCRETE entry, such as a counter, has no sketch.
+An ``INDIRECT`` entry, such as random state, matters only if training reads it.
 """
 
 from __future__ import annotations
@@ -200,7 +206,11 @@ class _FingerprintSeries:
         return math.inf if deviation else 0.0
 
     def leaves_noise_at(self) -> int | None:
-        """Return the step from which this entry really differs in a noisy training, or None."""
+        """Return the step from which this entry really differs in a noisy training, or None.
+
+        A noisy entry must stand out from its own noise, and a discrete one never can. An entry
+        without noise differs if it is discrete, or if its difference is large at some step.
+        """
         is_discrete = self.entry.kind is FingerprintKind.DISCRETE
         if self.noisy_from is not None:  # the entry is noisy itself
             if is_discrete:
@@ -219,6 +229,8 @@ class _FingerprintSeries:
         if not earlier_restarts:
             return False
         restart = self._resumed[earlier_restarts - 1]
+        # These are the smallest relative distances that count as a fault. The lower one applies
+        # only to the first step after the restart.
         threshold = DIFFERS if step == restart + 1 else DIFFERS_ALONE
         if self._measure_step(step) < threshold:
             return False
@@ -228,6 +240,7 @@ class _FingerprintSeries:
         before_restart = range(restart - NEARBY, restart + 1)
         noise = [self._move_difference(self.repeated, other) for other in around_step]
         noise += [self._move_difference(self.found, other) for other in before_restart]
+        # Noise grows with the steps, so a later step may deviate further.
         allowed_factor = SOON_FACTOR if step <= restart + SOON else LATER_FACTOR
         return self._move_difference(self.found, step) > allowed_factor * max(noise)
 
@@ -246,6 +259,7 @@ class _FingerprintSeries:
 
         expected = read_change(self.expected)
         found = read_change(self.found)
+        # ``beyond_resolution`` leaves out the part of the distance that rounding explains.
         return measure_distance(self.entry.path, None, expected, found).beyond_resolution
 
     def _move_difference(self, run: Mapping[int, ValueFingerprint | None], step: int) -> float:
@@ -264,7 +278,8 @@ def find_differences(runs: ComparedRuns) -> DifferenceReport:
     Raises FingerprintLimitError.
     """
     all_series = list(_build_all_series(runs))
-    # The training is noisy if its weights or its loss are. Without weights, all but clocks count.
+    # The training is noisy if its weights or its loss differ even without a restart. If the state
+    # has no arrays, every entry but the clocks stands for the training.
     if any(series.entry.kind is FingerprintKind.ARRAY for series in all_series):
         training = [series for series in all_series if series.trains]
     else:
@@ -276,9 +291,11 @@ def find_differences(runs: ComparedRuns) -> DifferenceReport:
         is_series_noisy = series.noisy_from is not None
         if not series.differs_at and not is_series_noisy:
             continue
-        if series.is_clock or (is_series_noisy and not noisy):  # its noise is harmless
+        # Clocks are harmless, and so is an entry whose noise has not reached the training.
+        if series.is_clock or (is_series_noisy and not noisy):
             ignored.add(series)
         elif series.differs_at:
+            # In a noisy training, a difference must stand out. Otherwise every bit counts.
             start_step = series.leaves_noise_at() if noisy else series.differs_at[0]
             if start_step is not None:
                 start_steps[series] = start_step
@@ -338,9 +355,10 @@ def _build_all_series(runs: ComparedRuns) -> Iterable[_FingerprintSeries]:
 def _rank_as_cause(series: _FingerprintSeries, step: int) -> tuple[_CauseLikelihood, float]:
     """Return a sort key that is higher for a difference that more likely causes the others.
 
-    A step computes its loss before it updates anything. So if the loss differs, parts that moved
-    as far as usual are only victims.
+    A step computes its loss before it updates anything. So if the loss differs, entries that moved
+    as far as usual have only followed it. The key's second item orders entries of equal likelihood.
     """
+    # This is the deviation in multiples of how far a step usually moves the value.
     jumps = series.jumps(step)
     if INDIRECT.match(series.entry.path):
         if series.entry.path.startswith("random/"):

@@ -1,4 +1,9 @@
-"""Decides how many steps each job of a comparison needs for the same work. PURE."""
+"""Decides how many steps each job of a comparison needs for the same work. PURE.
+
+Each job is known by a letter, its ``key``. The full run is the real training that the study prices.
+The target is ``study.until``, a value of the metric to reach. A distance is the number of steps
+that one trial needed to reach it.
+"""
 
 from __future__ import annotations
 
@@ -100,12 +105,16 @@ def find_target_index(curve: TrialCurve, metric: str, target: float) -> int | No
 
 
 def measure_distance(trial: TrialResult, metric: str, target: float) -> TargetDistance:
-    """Return how many steps a trial needed to reach the target. It must have a curve."""
+    """Return how many steps a trial needed to reach the target. It must have a curve.
+
+    The target counts as reached when the moving mean over a window of values has reached it.
+    """
     curve = trial.curve
     window_end = find_target_index(curve, metric, target)
     if window_end is None:
         return TargetDistance(curve[-1].step - trial.first_step, has_reached=False)
     window_start = window_end + 1 - _window_size(curve)
+    # A mean trails the metric by half of its window.
     lag = (curve[window_end].step - curve[window_start].step) / 2
     return TargetDistance(
         curve[window_end].step - trial.first_step,

@@ -83,6 +83,7 @@ def estimate_run(
         timing.seconds_for(count) for timing, count in zip(timings, steps, strict=True)
     ]
 
+    # This is the time between two saves, and is infinite if the job starts over after a failure.
     unsaved_s = _unsaved_seconds(spec, runs, killed, between_failures_s)
     # On average, a failure comes halfway between two saves.
     repeated_s = min(unsaved_s, median(undisturbed_s)) / 2
@@ -148,7 +149,11 @@ def _unsaved_seconds(
     killed: TrialResult | None,
     between_failures_s: float,
 ) -> float:
-    """Return the time between two saves that outlive a node; infinite if the job starts over."""
+    """Return the time between two saves that outlive a node; infinite if the job starts over.
+
+    On several nodes, those saves are snapshots. On a single node, only checkpoints count.
+    ``killed``: the trial in which a rank was killed, if any.
+    """
     if killed is not None and killed.recovery_failed:
         return math.inf
     step_s = median(measure_timing(run).step_s for run in runs)

@@ -1,4 +1,8 @@
-"""The study ``precision``: whether a job learns as well in mixed precision as in fp32. PURE."""
+"""The study ``precision``: whether a job learns as well in mixed precision as in fp32. PURE.
+
+It runs the job twice, and compares the curves of a metric. A window is a stretch of steps over
+which both curves are averaged.
+"""
 
 from __future__ import annotations
 
@@ -84,6 +88,8 @@ def conclude_study(trials: StudyContext) -> Findings:
         build_line("fp32", ((window.last_step, window.fp32) for window in drawn)),
         build_line("mixed", ((window.last_step, window.mixed) for window in drawn)),
     ]
+    # Near zero, ``_compare_windows`` divides by a floor instead of the fp32 mean. Say so if that
+    # applies to a row of the table.
     notes = []
     if any(abs(window.fp32) < FLOOR * abs(windows[0].fp32) for window in shown):
         notes.append(
@@ -151,6 +157,7 @@ def compare_curves(fp32: ValuesByStep, mixed: ValuesByStep, tolerance: float) ->
     if obstacle is not None:
         return CurveComparison("unknown", obstacle)
     windows = _compare_windows(steps, fp32, mixed)
+    # A window has no difference if the mixed run is NaN or infinite there.
     differing = [
         window for window in windows if window.difference is None or window.difference > tolerance
     ]
@@ -211,6 +218,7 @@ def _compare_windows(
 ) -> tuple[CurveWindow, ...]:
     """Cut ``steps`` into windows of about ``WINDOW``, and compare the curves' means in each."""
     count = max(1, len(steps) // WINDOW)  # windows share the remainder, so that none is short
+    # The divisor has a floor, because near zero any difference would be large in relative terms.
     smallest_scale = FLOOR * fmean(abs(fp32[step]) for step in steps[:WINDOW])
     windows = []
     for index in range(count):

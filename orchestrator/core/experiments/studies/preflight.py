@@ -1,6 +1,11 @@
 """The study ``preflight``: the checklist before a long run.
 
 Each line has a figure, a verdict and a next step. PURE.
+
+A trial is a short run of the job. The trial "mixed" runs it as it is, and gives the timing. The
+probe is a trial that runs KeepStep's own program on the job's nodes, to measure the network, the
+files and the shared memory. ``trials.run(name)`` returns a trial's result, or raises
+TrialNeededError so that the trial is started and the study is evaluated again later.
 """
 
 from __future__ import annotations
@@ -84,8 +89,8 @@ class PreflightCheck:
 def plan_trials(spec: JobSpec, study: Study) -> dict[str, JobSpec]:
     """Return the specs of the checklist's trials, by name.
 
-    The trial in mixed precision is the job as it is, so it is the first of those that give the
-    speed.
+    They are those of the studies ``precision`` and ``resume``, the probe, and repeats that measure
+    the speed. The trial in mixed precision is the job as it is, so it also gives the first speed.
     """
     probe_spec = trial_spec(spec, study, "probe")
     probe_changes = {
@@ -175,6 +180,7 @@ def _project_run(trials: StudyContext, first: TrialResult) -> RunEstimate | None
     if steps is None:
         return None
     runs = [first, *map(trials.run, _name_repeats(trials.study))]
+    # The trial "disturbed" of the resume check shows whether the job survives a kill.
     return estimate_run(
         trials.spec, runs, [steps] * len(runs), trials.cluster, trials.ended.get("disturbed")
     )
@@ -216,6 +222,7 @@ def _exchange_s(spec: JobSpec, trial: TrialResult, probe: PreflightProbe) -> flo
     gradient_bytes = trial.facts.gradient_bytes
     bytes_per_s = probe.bus_bytes_per_second
     ranks = spec.resources.world_size
+    # In a ring all-reduce, each rank sends 2 (N - 1) / N times the size of the gradients.
     return (
         gradient_bytes * 2 * (ranks - 1) / ranks / bytes_per_s
         if gradient_bytes and bytes_per_s
@@ -233,6 +240,8 @@ def _find_real_bottleneck(
     """
     verdict = find_bottleneck(trial.attempt, spec)
     exchange_s = _exchange_s(spec, trial, probe)
+    # Only a verdict that blames communication is corrected, and only if the probe has measured the
+    # network, and computing takes at least as long as the wait.
     if (
         verdict.kind is not BottleneckKind.COMMUNICATION
         or exchange_s is None
@@ -288,6 +297,7 @@ def _check_files(probe: PreflightProbe, timing: TrialTiming) -> PreflightCheck:
         count = f"At least {count}"
     median_bytes = probe.median_file_bytes or 0
     figure = f"{count}, typically {format_decimal_bytes(median_bytes)}.{speed}"
+    # The probe may have stopped before it had counted all files.
     has_many_files = probe.files >= MANY_FILES or not probe.walk_complete
     verdict: PreflightVerdict = "ok"
     if has_many_files and median_bytes < SMALL_BYTES:
@@ -311,6 +321,8 @@ def _check_exchange(
     """
     if spec.resources.world_size == 1 and not spec.resources.devices_per_node:
         return [PreflightCheck("bandwidth", "ok", "One rank exchanges nothing.")]
+    # The exchange is computed from the probe's bandwidth, and the wait is measured in the trial.
+    # Each is taken as a share of a step, and may be unknown.
     exchange_s = _exchange_s(spec, trial, probe)
     exchange_share = None if exchange_s is None else min(1.0, exchange_s / timing.step_s)
     wait_share = timing.communication
@@ -325,6 +337,7 @@ def _check_exchange(
             f"take {format_seconds(exchange_s)}, and a step {format_seconds(timing.step_s)}."
         )
     remedy = "Use a faster network, fewer nodes or larger batches, or accumulate gradients."
+    # The exchange explains less than a quarter of the wait, so grade the two separately.
     if wait_share is not None and exchange_share is not None and exchange_share < wait_share / 4:
         unexplained_share = (
             wait_share - exchange_share - (probe.latency_seconds or 0.0) / timing.step_s
@@ -389,7 +402,11 @@ def _check_latency(spec: JobSpec, timing: TrialTiming, probe: PreflightProbe) ->
 def _check_interval(
     trials: StudyContext, trial: TrialResult, timing: TrialTiming
 ) -> PreflightCheck:
-    """Check the time between the job's checkpoints against the cluster's failure rate."""
+    """Check the time between the job's checkpoints against the cluster's failure rate.
+
+    Too long an interval repeats too much work after a failure. The check also warns if writes take
+    over half of the interval, or if saving takes a notable share of each step.
+    """
     settings = trials.spec.checkpoint
     between_failures_s = trials.cluster.seconds_between_failures(trials.spec.resources.nodes)
     failure_rate = f"Expect a failure every {format_seconds(between_failures_s)}."
@@ -402,6 +419,7 @@ def _check_interval(
         )
     write_s = trial.checkpoint.write_seconds
     best_s = best_interval(write_s, between_failures_s)
+    # An interval of "auto" counts as the best one.
     every_s = checkpoint_interval(trials.spec, timing.step_s, best_s)
     remedy = (
         f"Set checkpoint.every_steps to auto. The best interval is about {format_seconds(best_s)}."
@@ -489,13 +507,15 @@ def _check_precision(trials: StudyContext) -> PreflightCheck:
 def _check_memory(spec: JobSpec, trial: TrialResult, probe: PreflightProbe) -> PreflightCheck:
     """Check that the nodes have enough shared memory for the job's snapshots.
 
-    Ranks of a node share what is equal on all, so only a sharded state needs the upper figure. If
-    that does not fit, but two copies of one rank's state do, the check only warns.
+    Each rank keeps up to ``SLOTS`` snapshots. But the ranks of a node share the state that is equal
+    on all of them, so only a sharded state needs the full ``max_bytes``. If that does not fit, but
+    two copies of one rank's state do, the check only warns.
     """
     name = "memory for snapshots"
     state_bytes = trial.facts.state_bytes
     free_bytes = probe.shared_memory_free_bytes
     remedy = "Enlarge /dev/shm on the nodes, or shard the state over more nodes."
+    # If the trial itself had trouble with its snapshots, no estimate is needed.
     degraded = next(
         (event for event in trial.events if event.reason == EventReason.SNAPSHOTS_DEGRADED), None
     )

@@ -1,4 +1,11 @@
-"""The study ``resume``: where to disturb a trial, and whether it resumed exactly. PURE."""
+"""The study ``resume``: where to disturb a trial, and whether it resumed exactly. PURE.
+
+A trial is a short run of the job. After each step, its ranks log fingerprints, which are hashes and
+sketches of their state. A trace is what one trial has recorded. The disturbed trial pauses twice:
+first a rank is killed, then the job is suspended. Each start of all ranks is a generation.
+``trials.run(name)`` returns a trial's result, or raises TrialNeededError so that the trial is
+started and the study is evaluated again later.
+"""
 
 from __future__ import annotations
 
@@ -127,6 +134,7 @@ def _run_and_judge(trials: StudyContext) -> ResumeStudyResult:
     undisturbed again, and shows how much of a difference is noise.
     """
     undisturbed = _read_trial(trials.run("undisturbed"))
+    # For a trial that is of no use, ``_read_trial`` returns the study's answer instead of a trace.
     if isinstance(undisturbed, ResumeStudyResult):
         return undisturbed
     answer = judge_undisturbed(undisturbed)
@@ -146,7 +154,11 @@ def _run_and_judge(trials: StudyContext) -> ResumeStudyResult:
 
 
 def _read_trial(trial: TrialResult) -> TrialTrace | ResumeStudyResult:
-    """Return what an ended trial recorded, or the answer if it is of no use."""
+    """Return the trace of an ended trial, or the study's final answer if the trial has failed.
+
+    A script that fails after the study's own restart does not resume, so that is "differs". Any
+    other failure proves nothing. Raises FingerprintLimitError if the logs were cut off.
+    """
     job = trial.job
     warning_events = job_warnings.deduplicate_warnings(
         [event for event in trial.events if event.reason in WARNINGS]
@@ -208,7 +220,7 @@ def choose_pause_steps(steps: int, ends: Sequence[int] = ()) -> tuple[int, int]:
     """Return after how many of ``steps`` to kill and to suspend: near 40 % and 70 % of them.
 
     Scripts go wrong in other ways at the ``ends`` of epochs than within them. So the kill prefers
-    an end, and the suspend a prime.
+    the end of an epoch. The suspend prefers a prime number of steps, which is rarely such an end.
     """
     kill_after = _largest_prime_up_to(steps * 4 // 10)
     suspend_after = max(kill_after + 1, _largest_prime_up_to(steps * 7 // 10))
@@ -269,7 +281,8 @@ def judge_traces(
 ) -> ResumeStudyResult:
     """Compare a trial that was killed and suspended with an undisturbed one, and give the verdict.
 
-    Without ``repeated``, a second undisturbed trial, only the verdict "exact" is final.
+    ``repeated`` is a second undisturbed trial, which shows what differs even without a restart.
+    Without it, only the verdict "exact" is final.
     """
     warnings = tuple(dict.fromkeys((*undisturbed.warnings, *disturbed.warnings)))
     problem = _find_fingerprint_gap(disturbed) or (repeated and _find_fingerprint_gap(repeated))
@@ -283,6 +296,8 @@ def judge_traces(
             sorted(disturbed.resumed),
         )
     )
+    # The cases are: the states differ; they agree, but another check fails; they agree in every
+    # bit; or they agree only within the noise between the two undisturbed trials.
     if report.first:
         answer = _explain_difference(report.first[:MAX_LISTED], disturbed)
     elif (
@@ -318,6 +333,7 @@ def _explain_difference(
         if None in (first.found, first.expected)
         else f"is {first.found} instead of {first.expected}"
     )
+    # A metric comes first only if no saved state explains its difference.
     if first.kind is FingerprintKind.METRIC:
         advice = (
             "All saved state was equal before, so the script uses data or state that is not "
@@ -377,13 +393,15 @@ def _check_length(
 
 def _check_resumed(disturbed: TrialTrace) -> ResumeStudyResult | None:
     """Return the verdict "unknown" unless the trial resumed after both its kill and its suspend."""
+    # The kill is recorded as a drill, and the end of the suspend as a request to resume.
     if not disturbed.events >= {EventReason.DRILL_INJECTED, EventReason.RESUME_REQUESTED}:
         return ResumeStudyResult(
             "unknown",
             "The disturbed trial ended or failed before its kill or its suspend. "
             "Check its events, and try again.",
         )
-    # If it went on from before its first step, it has started over.
+    # ``resumed`` has the step from which each restart continued. If the first lies before the
+    # trial's first step, the script has started over.
     if len(disturbed.resumed) < 2 or disturbed.resumed[0] < disturbed.steps[0]:
         return ResumeStudyResult(
             "unknown",
@@ -404,6 +422,7 @@ def _check_lost_state(disturbed: TrialTrace) -> ResumeStudyResult | None:
         for warning in disturbed.warnings
         if warning.reason == EventReason.STATE_NOT_SAVED
     ]
+    # Skip the warnings that only name a risk, because the trials would have shown its effect.
     certain = [text for text in messages if not any(words in text for words in ONLY_A_RISK)]
     if certain:
         return ResumeStudyResult(

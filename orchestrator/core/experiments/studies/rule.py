@@ -2,6 +2,10 @@
 
 PURE. Trials never run side by side. They would slow each other down, they may use the same files,
 and each shows whether the next is needed.
+
+A trial is a short run of the job, and a member of the study. ``moves`` collects the decision. In
+it, ``requests`` sets a job's desired state, ``promotions`` its ``stop_at``, and ``kills`` names a
+rank to kill. A pause is a step at which a trial's ranks wait to be killed or suspended.
 """
 
 from __future__ import annotations
@@ -101,7 +105,8 @@ def _steer_trial(trial: TrialResult, study: Study, moves: ExperimentDecision, no
     stopped if it reports no steps, or has reached the study's target.
     """
     job = trial.job
-    # Only a probe can wait for a retry, because other trials fail instead. It must not wait either.
+    # A study does not wait out the pause after lost attempts. Real trials fail instead of pausing,
+    # so this concerns only the probe of a preflight, which has no ``spec.trial``.
     if job.turn.retry_at is not None and job.desired is DesiredJobState.RUN:
         moves.requests[job.id] = DesiredJobState.CANCEL
     if job.spec.trial is None or job.desired is DesiredJobState.CANCEL:
@@ -119,7 +124,7 @@ def _steer_trial(trial: TrialResult, study: Study, moves: ExperimentDecision, no
         and study.until is not None
         and find_target_index(trial.curve, study.metric, study.until)
     ):
-        # Saved before the request, so that the trial ends as a success.
+        # This sets ``stop_at`` before the cancel, so that the trial ends as a success.
         moves.promotions[job.id] = trial.curve[-1].step
         moves.requests[job.id] = DesiredJobState.CANCEL
     elif (
@@ -127,6 +132,7 @@ def _steer_trial(trial: TrialResult, study: Study, moves: ExperimentDecision, no
         and job.desired is DesiredJobState.SUSPEND
         and len(pauses) > 1
     ):
+        # The suspend at its second pause is complete, so resume it.
         moves.requests[job.id] = DesiredJobState.RUN
     elif (
         job.state is JobState.RUNNING
@@ -140,13 +146,18 @@ def _steer_trial(trial: TrialResult, study: Study, moves: ExperimentDecision, no
 def _disturb_at_pause(
     trial: TrialResult, after_steps: int, moves: ExperimentDecision, now: float
 ) -> None:
-    """Once all ranks wait at this pause, kill the last one. After a restart, suspend instead."""
+    """Disturb a trial once all its ranks wait at the pause that follows ``after_steps`` steps.
+
+    In the first generation, kill the last rank. In a later one, suspend the job.
+    """
     job = trial.job
+    # A rank that waits at a pause reports the phase EVAL.
     at_pause = (job.generation, trial.first_step + after_steps, RankPhase.EVAL)
     if {(rank.generation, rank.step, rank.phase) for rank in trial.ranks} != {at_pause}:
         return
     if job.generation > 0:
         moves.requests[job.id] = DesiredJobState.SUSPEND
     elif moves.state.killed_at is None or now - moves.state.killed_at > KILL_AGAIN_S:
+        # The kill is repeated after a while, because a server may die between saving and doing it.
         moves.kills[job.id] = trial.ranks[-1].rank
         moves.state = replace(moves.state, killed_at=now)

@@ -2,6 +2,11 @@
 
 Speed-up is the throughput divided by that of the smallest size. Efficiency is the speed-up divided
 by the ratio of the nodes.
+
+A size is a number of nodes, and each size gets several trials, which are short runs of the job. The
+full run is the real training, as projected from them. ``trials.run(name)`` returns a trial's
+result, or raises TrialNeededError so that the trial is started and the study is evaluated again
+later.
 """
 
 from __future__ import annotations
@@ -109,8 +114,9 @@ def conclude_study(trials: StudyContext) -> Findings:
     batch_grows, batch_text = _detect_batch_growth(batches, trials.study)
     sizes = []
     for (nodes, results), batch in zip(trials_by_nodes.items(), batches, strict=True):
+        # If any batch is unknown, use stand-ins for all. Only the ratio between the sizes matters.
         if not batch or not are_batches_known:
-            batch = nodes if batch_grows else 1  # only the ratio between the sizes matters
+            batch = nodes if batch_grows else 1
         sizes.append(ScalingPoint(nodes, [measure_timing(trial) for trial in results], batch))
     smallest = sizes[0]
     steps = total_steps(trials.spec, trials.study, trials_by_nodes[smallest.nodes][0].first_step)
@@ -193,7 +199,7 @@ def _run_trials(trials: StudyContext) -> tuple[dict[int, list[TrialResult]], lis
         if nodes not in failed:
             try:
                 trial = trials.run(name)
-                measure_timing(trial)  # only to check that it can
+                measure_timing(trial)  # raises if the trial has not measured its speed
                 by_nodes.setdefault(nodes, []).append(trial)
             except UnusableTrialError as error:
                 failed[nodes] = f"With {format_quantity(nodes, 'node')}: {error}"
@@ -278,6 +284,7 @@ def _find_cause(size: ScalingPoint, base: ScalingPoint) -> str:
             - base.node_seconds_per_sample(field_by_cause[name])
         ),
     )
+    # Computing is what remains of a step after the measured waits, so it includes any other.
     has_hidden_waits = any(None in (one.communication, one.data_wait) for one in size.timings)
     return "unknown" if cause == "compute" and has_hidden_waits else cause
 

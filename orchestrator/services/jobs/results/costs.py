@@ -1,6 +1,10 @@
 """Answers what jobs cost.
 
 Prices are applied when reading, so a corrected price also corrects the past.
+
+The ledger records how long each job has held which hardware (its "shares"), by bucket: a use of
+time, such as training or recovery. Time that it does not show yet is "unbooked". A "set" is a sweep
+or a study. A cost limit's "owner" is the job, set or project that has it.
 """
 
 from __future__ import annotations
@@ -119,6 +123,8 @@ class CostService(ScopedService):
 
     def ledger(self, job: Job) -> JobLedger:
         """Return where the time and money of a job or set went, and what limits its speed."""
+        # A set has no attempts of its own. It sums its members, and shows its best one's
+        # bottleneck.
         if job.set_state is not None:
             verdict = (
                 find_bottleneck(self._store.last_timed_attempt(job.results_id), job.spec)
@@ -147,6 +153,7 @@ class CostService(ScopedService):
 
     def sum_by_job(self, job_ids: Collection[str]) -> dict[str, LedgerTotals]:
         """Return the totals of several jobs or sets."""
+        # Each id may name a single job or a set, so ask for both.
         groups = _group_by_key(
             self._read_priced_entries(LedgerQuery("member", job_ids=job_ids))
             + self._read_priced_entries(LedgerQuery("job", set_ids=job_ids))
@@ -161,6 +168,7 @@ class CostService(ScopedService):
         ``only_limited``: spend no queries on jobs without a limit.
         """
         forecasts = {job.id: CostForecast() for job in jobs}
+        # A forecast needs prices, and an estimate of the time that is left.
         jobs = [
             job
             for job in jobs
@@ -178,6 +186,7 @@ class CostService(ScopedService):
         now = self._clock.now()
         totals = self.sum_by_job([job.id for job in jobs])
         unbooked = self._measure_unbooked([*jobs, *owners.values()], now)
+        # The limit of a set or project is shared by its jobs, so measure each only once.
         shared_allowances = {
             key: self._measure_allowance(owner, unbooked.get(key), now)
             for key, owner in owners.items()
@@ -203,6 +212,7 @@ class CostService(ScopedService):
         projects = [owner.name for owner in owners if isinstance(owner, Project)]
         spending: dict[str, CurrentSpending] = {}
         for attempt, member_of, project in self._store.ledger.holding_attempts(job_ids, projects):
+            # An attempt's newest ledger period describes the hardware that it holds now.
             shares = attempt.meter.open[-1].shares if attempt.meter else ()
             lasting_shares = tuple(
                 share for share in shares if share.booked_as not in (Bucket.RECOVERY, Bucket.MOVING)
@@ -321,6 +331,7 @@ class CostService(ScopedService):
             day = _format_key(at) or ""
             days[day].append((capacity, self.rate((one_gpu,), at)))
         total = sum_idle_time(pair for pairs in days.values() for pair in pairs)
+        # The time in which no server counted the GPUs.
         unwatched_s = max(0.0, end - start - total.watched_s)
         return IdleGpuReport(
             total,
@@ -350,6 +361,7 @@ class CostService(ScopedService):
         entries = self._store.ledger.entries(
             replace(selection, projects=projects), self._price_change_times
         )
+        # ``split_entry`` separates hardware that does not train, such as spare nodes.
         return [
             (part, self.rate(part.shares, part.start))
             for entry in entries

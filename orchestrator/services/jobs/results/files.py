@@ -2,6 +2,9 @@
 ``kept/``.
 
 A job can write to its folder. So we offer only plain files with plain paths, and follow no links.
+
+Outputs are listed in manifests. The script's own folders are walked in local storage. In remote
+storage, the nodes copy them as versions, and list those in indexes.
 """
 
 from __future__ import annotations
@@ -105,7 +108,7 @@ class JobFileReader:
             return
         if isinstance(self._root, LocalFolder):
             for start in [top] if top else script_folders:
-                # A download always has a ``top``.
+                # A download always has a ``top``, and must not skip a folder that we cannot enter.
                 yield from self._walk_local_files(self._root, start, must_be_complete=bool(top))
         else:
             yield from self._list_indexed_files(top)
@@ -130,6 +133,8 @@ class JobFileReader:
             index.files_folder(self._url), top, INDEXES_BYTES, self._new_budget()
         )
         for path, version in index.find_newest_versions(indexes).items():
+            # A version without data is a deletion or a link. BACKUP is KeepStep's own copy of the
+            # script's checkpoint.
             if version.data is not None and not is_below(path, BACKUP):
                 stored_at = f"{index.FOLDER}/{index.DATA}/{version.data}"
                 yield JobFileEntry(path, version.bytes, version.xxh3, stored_at)
@@ -153,6 +158,7 @@ class JobFileReader:
 
     def _build_not_found_error(self, path: str) -> NotFoundError:
         job = self._job_id
+        # A declared output that is not stored yet gets its own explanation.
         if path in (
             f"{outputs.FOLDER}/{name}" for name in self._output_names
         ) and not self.list_files_below(path):
@@ -201,6 +207,7 @@ class JobFileReader:
         may not read it.
         """
         folder, name = locate_file(self._root, file.stored_at)
+        # Only files that KeepStep has stored have a checksum. The script may still change its own.
         if file.xxh3 is not None and folder.size(name) != file.bytes:
             raise RefusedError(
                 "files_damaged",

@@ -1,6 +1,9 @@
 """Reads what members of a set have measured.
 
 Storage may fail or hang, and a job may have written anything there.
+
+A "set" is a sweep or a study, and the members of a study are its trials. A rung is a step at which
+a sweep pauses its members to compare them. A job's ``stop_at`` is the step of its next one.
 """
 
 from __future__ import annotations
@@ -57,9 +60,10 @@ class MeasurementReader:
         ]
 
     def read_score(self, job: Job, metric: str) -> MemberScore:
-        """Return the newest value up to the job's rung.
+        """Return the newest value of ``metric`` up to the job's rung.
 
-        A loss of NaN spoils it, because trainers report no scores that are NaN.
+        If the newest loss is not finite, the score has no value. Trainers report no scores that are
+        NaN, so a diverged job would otherwise keep its last good one.
         """
         point = self._read_newest_point(job, metric)
         loss = None if metric == "loss" else self._read_newest_point(job, "loss")
@@ -77,7 +81,8 @@ class MeasurementReader:
         curve = curve or self.read_curve(job, metric, last=last)
         if curve:
             return curve[-1]
-        # A retry may have no value of its own yet. If it continues its parent, take that one's.
+        # A retry may have no value of its own yet. If it started from a checkpoint of the job that
+        # it retries, or from the same one as that job, take that job's value at that step.
         parent = self._store.job(job.parent) if job.parent else None
         if not parent or not job.origin:
             return None
@@ -113,14 +118,16 @@ class MeasurementReader:
     def _read_logs(self, trial: TrialResult) -> tuple[dict[tuple[int, int], str], bool]:
         """Return the start of a trial's logs by generation and rank, and whether they were cut.
 
-        Usually only rank 0 is read. With fingerprints, all ranks that train are.
+        Usually only rank 0 is read. A trial may have each rank log fingerprints (hashes of its
+        state), and then all ranks that train are read.
         """
         has_fingerprints = trial.job.spec.trial is not None and trial.job.spec.trial.fingerprints
         store = LogStore(self._folder_of(trial.job))
         bytes_left = FINGERPRINT_BYTES if has_fingerprints else LOG_BYTES
         logs = {}
         wanted_ranks = {rank.rank for rank in trial.ranks} if has_fingerprints else {0}
-        if tuple(trial.job.spec.command) == PROBE_COMMAND:  # the first rank of each node reports
+        # In KeepStep's own job that measures nodes, the first rank of each node reports.
+        if tuple(trial.job.spec.command) == PROBE_COMMAND:
             resources = trial.job.spec.resources
             wanted_ranks = set(range(0, resources.world_size, resources.processes_per_node))
         for attempt, generation in store.generations():

@@ -66,6 +66,7 @@ def _convert_to_points(series: SeriesArray) -> list[MetricPoint]:
     times = np.datetime_as_string(
         np.rint(series[:, TIME] * 1000).astype("datetime64[ms]"), timezone="UTC"
     )
+    # Take the columns of values, from the mean on, at the precision in which they were stored.
     stored = series[:, MEAN:COUNT].T.astype(np.float32)
     # Through text, so that 0.1 does not become 0.10000000149.
     values = stored.astype(bytes).astype(float).astype(object)
