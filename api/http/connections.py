@@ -169,9 +169,11 @@ class ClientConnection(H11Protocol):
         """
         # Count only up to the empty line that ends the head. That line may have begun in the
         # previous read.
-        head = HEAD_END.split(self._head_tail + data, maxsplit=1)[0]
-        self._head_parts += head.count(b"\n") + head.count(b"&")
-        self._head_tail = data[-3:]
+        received = self._head_tail + data
+        head = HEAD_END.split(received, maxsplit=1)[0]
+        uncounted = head[len(self._head_tail) :]
+        self._head_parts += uncounted.count(b"\n") + uncounted.count(b"&")
+        self._head_tail = received[-3:]
         return self._head_parts > HEAD_PARTS
 
     def _has_token(self) -> bool:

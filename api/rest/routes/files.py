@@ -235,4 +235,6 @@ def _parse_range(header: str, size: int) -> tuple[int, int] | None:
         return max(0, size - int(last)), size
     if last is None:
         return int(first), size
+    if int(last) < int(first):  # not a valid range
+        return None
     return int(first), min(size, int(last) + 1)

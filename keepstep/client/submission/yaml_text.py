@@ -142,8 +142,11 @@ def explain_yaml_error(error: Exception) -> str:
     if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
         return "it is not UTF-8 text, or contains characters that YAML does not allow"
     # PyYAML's other errors quote the alias or tag, which may be a secret that starts with * or !.
-    has_usable_message = isinstance(
-        error, yaml.scanner.ScannerError | yaml.parser.ParserError | RejectedYamlError
+    is_syntax_error = isinstance(error, yaml.scanner.ScannerError | yaml.parser.ParserError)
+    # The parser quotes the handle of a tag too, which is the `!ab!` of `!ab!cd`.
+    quotes_tag = "tag handle" in str(error.problem)
+    has_usable_message = isinstance(error, RejectedYamlError) or (
+        is_syntax_error and not quotes_tag
     )
     problem = (
         error.problem

@@ -41,6 +41,7 @@ TEXTS = {  # file content -> expected error
     f"{REST}priority: 1\npriority: 2": "priority: is given twice",
     f"{REST}env: !!python/object/apply:os.system [true]": "line 4, column 6: unknown alias (*) or tag (!)",
     f"{REST}env: !!timestamp soon": "line 4, column 6: unknown alias (*) or tag (!)",
+    f"{REST}env: !sec!ret": "line 4, column 6: unknown alias (*) or tag (!)",
     f"{REST}env: !!set {{a}}": "line 4, column 6: unknown alias (*) or tag (!)",
     f"{REST}env: {{[a]: b}}": "line 4, column",
     f'{{"name": {"[" * 100_000}{"]" * 100_000}}}': "line 1, column",

@@ -168,3 +168,17 @@ def test_body_lines_do_not_count_as_headers(server: Running) -> None:
             answer = HTTPResponse(client)
             answer.begin()
             assert (answer.status, "fits" in json.loads(answer.read())) == (200, True)
+
+
+@pytest.mark.parametrize(("excess", "end", "status"), [(0, b"\r\n", b"200"), (1, b"", b"400")])
+def test_header_lines_that_arrive_one_by_one_count_once(server: Running, excess: int, end: bytes, status: bytes) -> None:
+    start = f"GET /healthz {HEAD}"
+    lines = connections.HEAD_PARTS - start.count("\n") + excess
+    with server.connection() as client:
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        client.sendall(start.encode())
+        for _ in range(lines):
+            time.sleep(0.002)
+            client.sendall(b"a: b\r\n")
+        client.sendall(end)
+        assert client.recv(12) == b"HTTP/1.1 " + status
