@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from ray.util.placement_group import PlacementGroup
 
 SWEEP_S = 60.0
-LISTED_S = 1.0  # agents that are made within this time share one list of Ray's nodes
+NODE_LIST_AGE_S = 1.0  # agents that are made within this time share one list of Ray's nodes
 
 
 def reserve_node(spec: GroupSpec, place: NodePlace) -> None:
@@ -74,7 +74,7 @@ def list_reserved_nodes(key: str) -> list[NodePlace]:
 def make_agent(pickled: PickledArgument[GroupSpec], place: NodePlace, secrets: Secrets) -> Any:
     """Return the agent of a node. Create it if it does not exist. Raises NodeGone."""
     spec = pickled.value
-    address = find_node_address(place.node_id, LISTED_S)
+    address = find_node_address(place.node_id, NODE_LIST_AGE_S)
     reservation = _find_reservation(spec.key, place)
     if reservation is None:
         raise NodeGone(f"node {place.label} was released")
@@ -108,7 +108,7 @@ def make_holder(pickled: PickledArgument[GroupSpec], place: NodePlace) -> Any:
         "max_restarts": 0,
         "scheduling_strategy": NodeAffinitySchedulingStrategy(place.node_id, soft=False),
     }
-    address = find_node_address(place.node_id, LISTED_S)
+    address = find_node_address(place.node_id, NODE_LIST_AGE_S)
     owner = ray.get_runtime_context().namespace
     return make_remote(CopyHolder).options(**options).remote(pickled, place, address, owner)
 

@@ -40,7 +40,7 @@ def is_at_rung(group: Group) -> bool:
     return max((rank.step or 0 for rank in group.ranks), default=0) >= stop_at
 
 
-def refuse_early(group: Group, observation: GroupObservation, now: float) -> Group:
+def refuse_if_saving_would_fail(group: Group, observation: GroupObservation, now: float) -> Group:
     """Refuse to give up the nodes if saving would probably fail, before any rank is disturbed.
 
     An urgent request cannot be refused, because its nodes go away in any case.

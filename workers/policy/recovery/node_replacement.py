@@ -46,7 +46,7 @@ from workers.policy.preemption import (
     has_started_small,
     is_at_rung,
     lacks_snapshot_memory,
-    refuse_early,
+    refuse_if_saving_would_fail,
 )
 from workers.policy.recovery.budget import BUDGET_BY_CLASS
 from workers.policy.recovery.last_copy import must_save_copy
@@ -443,7 +443,7 @@ def begin_move(
     if group.generation.move is None:
         # The group should save and end, but refuses if that would probably fail.
         if group.membership.should_vacate:
-            group = refuse_early(group, observation, now)
+            group = refuse_if_saving_would_fail(group, observation, now)
         # ``chosen`` is empty if the group gives up all its nodes, and None if it has no reason to
         # move.
         chosen = (
