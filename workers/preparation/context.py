@@ -252,7 +252,9 @@ class PreparationContext:
         We don't wait for the pipe to close, because the process's children may hold it for longer.
         """
         self.check()
-        readable, _, _ = select.select([pipe], [], [], CHECK_S)
+        # Ask before we look at the pipe, or we would miss what it writes just before it ends.
+        has_ended = process.poll() is not None
+        readable, _, _ = select.select([pipe], [], [], 0 if has_ended else CHECK_S)
         if readable:
             chunk = os.read(pipe, 1 << 16)
             if chunk:
@@ -260,7 +262,7 @@ class PreparationContext:
             # The pipe is closed, so ``select`` no longer waits. Wait for the process instead.
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(CHECK_S)
-        return b"" if process.poll() is None else None
+        return None if has_ended else b""
 
     def close(self) -> None:
         """End the work, and let the cache delete what the job has used."""

@@ -170,7 +170,7 @@ from workers.contract.group_spec import InputSpec
 from workers.preparation.node import prepare_node
 folder = pathlib.Path(sys.argv[1])
 preparation = Node(folder).preparation(job(folder, changes={"inputs": (InputSpec("data", sys.argv[2]),)}))
-preparation._changed = lambda: preparation.doing.startswith("copying") and os.kill(os.getpid(), 9)
+preparation._changed = lambda: preparation.activity.startswith("copying") and os.kill(os.getpid(), 9)
 prepare_node(preparation, True)
 """
 

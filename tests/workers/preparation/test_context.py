@@ -1,0 +1,27 @@
+"""The programs that a preparation runs."""
+
+from __future__ import annotations
+
+import select
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from tests.workers.preparation.nodes import Node, job
+from workers.preparation import context
+
+
+def test_output_is_kept_if_a_program_ends_right_after_a_silent_wait(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def select_and_then_lose_the_cpu(*_: object) -> tuple[list[int], list[int], list[int]]:
+        monkeypatch.setattr(context, "select", select)
+        (tmp_path / "go").touch()
+        time.sleep(0.5)  # the program writes and ends meanwhile
+        return [], [], []
+
+    monkeypatch.setattr(context, "select", SimpleNamespace(select=select_and_then_lose_the_cpu))
+    node = Node(tmp_path)
+    preparation = node.preparation(job(tmp_path))
+    script = "until [ -e go ]; do sleep 0.01; done; echo answer"
+    assert preparation.run(["sh", "-c", script], tmp_path, node.env) == (0, "answer\n")
