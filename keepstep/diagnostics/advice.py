@@ -105,7 +105,7 @@ def _suggest_remedy(candidate: StateCandidate, parts: dict[str, Any]) -> str:
     """Return how the user can save a lost object that is neither an optimizer nor data.
 
     The remedy depends on where the object is: inside a part, in a plain variable, or in an
-    attribute of an object that is no part.
+    attribute of an object that is not a part.
     """
     place = candidate.place
     if candidate.kind in (CandidateKind.GENERATOR, CandidateKind.STATEFUL):

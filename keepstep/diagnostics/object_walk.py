@@ -100,8 +100,8 @@ class ObjectWalker:
     def walk_parts(self, parts: dict[str, Any], owners: Collection[Any]) -> None:
         """Collect the candidates in the parts.
 
-        ``owners`` are objects whose attributes our callback saves. What they hold is no candidate,
-        here or in the variables.
+        ``owners`` are objects whose attributes our callback saves. We skip what they hold, both
+        here and in the variables.
         """
         # Enter a part only under its own name, even if another part refers to it.
         self._entered_ids |= {id(part) for part in parts.values()}
@@ -246,7 +246,7 @@ class ObjectWalker:
         """Add the arrays of a Flax object as candidates. Those of an NNX object are weights."""
         is_nnx = isinstance_by_name(value, *arrays.NNX_CLASSES)
         kind = CandidateKind.WEIGHT if is_nnx else CandidateKind.ARRAY
-        # In older versions of Flax, an NNX object is no pytree.
+        # In older versions of Flax, an NNX object is not a pytree.
         is_opaque = isinstance_by_name(value, "flax.nnx.Object") and not isinstance_by_name(
             value, "flax.nnx.Pytree"
         )

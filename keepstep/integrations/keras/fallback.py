@@ -239,8 +239,8 @@ class _FitBackups:
         """Load one backup, and return whether its fit had finished."""
         call = self._call
         progress = json.loads((backup / _PROGRESS).read_text())
-        # This very start of the job wrote the backup. So this is no restart: the job runs the same
-        # command twice, and the second run must train too.
+        # The job has not restarted since it wrote the backup. It runs the same command twice,
+        # and the second run must train too.
         if progress["writer"] == self._writer:
             return False
         # A later fit at the same line then warns that it may be another trial of a search.
